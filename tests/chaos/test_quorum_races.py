@@ -34,7 +34,7 @@ async def test_renewal_that_is_answered_locally_is_detected(tmp_path: Path) -> N
 )
 def test_win_is_a_violation_only_within_a_tenure(renewed_at: float, has_released: bool, is_violation: bool) -> None:
     violations: list[str] = []
-    history = ClusterHistory(violations.append)
+    history = ClusterHistory(lambda invariant, text: violations.append(text))
 
     history.on_reserved(Success("owner", 0.0, 0.1))
     if has_released:
@@ -48,7 +48,7 @@ def test_win_is_a_violation_only_within_a_tenure(renewed_at: float, has_released
 @pytest.mark.parametrize(("sent_at", "is_violation"), [(2.5, False), (3.5, True)])
 def test_write_is_a_violation_if_it_was_sent_after_the_fencing(sent_at: float, is_violation: bool) -> None:
     violations: list[str] = []
-    history = ClusterHistory(violations.append)
+    history = ClusterHistory(lambda invariant, text: violations.append(text))
     history.acquisitions += [Success("old", 0.0, 1.0), Success("new", 2.0, 3.0)]
 
     history.check_data_write(Success("old", sent_at, 4.0), history.acquisitions[0])
@@ -58,7 +58,7 @@ def test_write_is_a_violation_if_it_was_sent_after_the_fencing(sent_at: float, i
 
 def test_lost_write_is_a_violation() -> None:
     violations: list[str] = []
-    history = ClusterHistory(violations.append)
+    history = ClusterHistory(lambda invariant, text: violations.append(text))
     history.blocks[1, 0].append(Operation("old", Kind.WRITE, 7, EMPTY, 0.0, 1.0))
     history.blocks[1, 0].append(Operation("new", Kind.READ, EMPTY, EMPTY, 2.0, 3.0))
 

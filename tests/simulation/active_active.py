@@ -15,6 +15,7 @@ from tests.simulation.features import DATA, QUORUM, Change, Schedule
 from tests.simulation.fencers import Fencers
 from tests.simulation.full_link import saturate_link
 from tests.simulation.interrupted_resync import InterruptedResync
+from tests.simulation.invariants import Invariant
 from tests.simulation.multipath import MultipathHost
 from tests.simulation.oracle import Oracle
 from tests.simulation.persistent_faults import Fault, Mode, Part, PersistentFaults
@@ -105,7 +106,9 @@ class ActiveActiveCluster:
             one, other = (array.disk.volumes[pair].live for array in self.sites.arrays)
             size_bytes = min(len(one), len(other))
             if one[:size_bytes] != other[:size_bytes]:
-                self._journal.violated(f"{pair}: the replicas differ although the pair is protected")
+                self._journal.violated(
+                    Invariant.EQUAL_REPLICAS, f"{pair}: the replicas differ although the pair is protected"
+                )
 
     async def _read_everything(self) -> None:
         await self._fencers.clear(self.sites.arrays[0].name)
@@ -122,7 +125,9 @@ class ActiveActiveCluster:
         while not await self.operator.is_protected(array := self._random.choice(self.sites.arrays)):
             waited = self.sites.loop.time() - began
             if waited > _RECOVERY_SECONDS:
-                self._journal.violated(f"{otherwise}:\n{(await self.operator.run(array, 'status -v')).text}")
+                self._journal.violated(
+                    Invariant.RECOVERY, f"{otherwise}:\n{(await self.operator.run(array, 'status -v')).text}"
+                )
             if (self._needs_operator or self.oracle.is_excused) and waited > 1.0:
                 await self.operator.repair(array)
             await asyncio.sleep(0.5 + waited / 4)
@@ -139,7 +144,7 @@ class ActiveActiveCluster:
         for task in pending:
             task.cancel()
         if not done:
-            self._journal.violated(otherwise)
+            self._journal.violated(Invariant.AVAILABILITY, otherwise)
         await asyncio.sleep(0)  # a violation cancels the run here
         return next(task for task in tasks if task in done).result()
 
@@ -429,7 +434,9 @@ class ActiveActiveCluster:
             blocked += elapsed if (elapsed := loop.time() - began) > 1.5 else 0.0
             await asyncio.sleep(0.5)
         if blocked > seconds / 2:
-            self._journal.violated(f"{fault}: writes at {array} were blocked for {blocked:.0f} of {seconds:.0f} s")
+            self._journal.violated(
+                Invariant.AVAILABILITY, f"{fault}: writes at {array} were blocked for {blocked:.0f} of {seconds:.0f} s"
+            )
 
     async def _stop_as_planned(self, fault: Fault, array: SimulatedArray) -> None:
         """Stop an array with SIGTERM. Its peer must continue, with or without the witness."""

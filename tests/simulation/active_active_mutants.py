@@ -1,4 +1,4 @@
-"""Simulator mutants for active/active pairs. Each omits one safeguard, and the simulator must catch it."""
+"""Simulator mutants for active/active pairs. Each omits one safeguard."""
 
 import asyncio
 import random
@@ -13,7 +13,7 @@ import target.replication.control.requests
 import target.replication.data_path.status_report
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, PairState
-from storage_model.protocol.link_frames import Answer, Frame, FrameType
+from storage_model.protocol.link_frames import Answer, Frame, FrameType, WriteFlag
 from target.replication.control.control import PairControl
 from target.replication.control.group import PairGroup
 from target.replication.control.growth import Growth
@@ -31,12 +31,12 @@ from target.replication.witness.signing_key import SigningKey
 from target.scsi.admission import Admission
 from target.scsi.unit.task import PEER_NEXUS
 from target.state.metadata_store import MetadataStore
+from tests.simulation.features import Change, Schedule
+from tests.simulation.invariants import Invariant
+from tests.simulation.mutant import DirectedTest, Method, Mutant, Search
 
-Method = Callable[..., Any]
-Patch = tuple[Any, str, Callable[[Any], Any]]
 
-
-def _named_without_asking(original: Method) -> Method:
+def named_without_asking(original: Method) -> Method:
     async def named(self: Any, register: str, serial: str) -> str | None:
         return serial
 
@@ -58,10 +58,12 @@ def _acknowledged_when_sent(original: Method) -> Method:
     return heard
 
 
-def _fua_write_not_applied(original: Method) -> Method:
+def _fua_data_zeroed(original: Method) -> Method:
     def lookup_writes(self: Any, frame: Frame) -> Any:
         writes = original(self, frame)
-        return writes[:0] if frame.flags else writes
+        if not frame.flags & WriteFlag.FUA:
+            return writes
+        return [(offset, bytes(len(data))) for offset, data in writes]
 
     return lookup_writes
 
@@ -98,8 +100,8 @@ def _one_request_per_register(original: Method) -> Method:
 
 
 def _protected_if_arbiter_is_witness(original: Method) -> Method:
-    def build_pair_status(replica: Any) -> Any:
-        status = original(replica)
+    def build_pair_status(replica: Any, of_group: Any = None) -> Any:
+        status = original(replica, of_group)
         return replace(status, protection=Protection.PROTECTED) if status.arbiter is Arbiter.WITNESS else status
 
     return build_pair_status
@@ -145,30 +147,146 @@ def _always_verified(original: property) -> property:
     return property(lambda self: True)
 
 
-ACTIVE_ACTIVE_MUTANTS: dict[str, tuple[Patch, ...]] = {
-    "goes-on-without-asking": ((WitnessRegisters, "set_if_absent", _named_without_asking),),
-    "power-loss-forgotten": ((MetadataStore, "has_lost_power", _power_never_lost),),
-    "register-used-again": ((WitnessRegisters, "new_register", _one_register_for_ever),),
-    "told-without-an-answer": ((ForwardedWrites, "_on_reply", _acknowledged_when_sent),),
-    "failed-state-directory-ignored": ((SelfFencing, "_isolate", _does_nothing),),
-    "unsaved-suspension-confirmed": ((LinkTransport, "set_offline", _link_dropped_late),),
-    "lost-record-ignored": ((record_changes, "save_record_lost", _returns_at_once),),
-    "stale-replica-keeps-wwid": ((target.replication.control.requests, "_forced_epoch", _deleting_array_keeps_wwid),),
-    "conflict-from-stale-replica": ((PairControl, "confirm_rejection", _returns_at_once),),
-    "link-not-scheduled": ((LinkScheduler, "set_window", _does_nothing),),
-    "hole-at-one-replica-skipped": ((PrimaryVolume, "_select_peer_holes", _peer_holes_ignored),),
-    "tiebreak-per-pair": ((PartitionClaims, "set_if_absent", _one_request_per_register),),
-    "no-handover-at-stop": ((PairGroup, "hand_over", _returns_at_once),),
-    "quorum-owner-survives-reset": ((ReserveHolder, "on_reset", _returns_at_once),),
-    "protected-without-witness": (
-        (target.replication.control.control, "build_pair_status", _protected_if_arbiter_is_witness),
+ACTIVE_ACTIVE_MUTANTS = {
+    "goes-on-without-asking": Mutant(
+        (WitnessRegisters, "set_if_absent", named_without_asking),
+        caught_by=DirectedTest(
+            "tests/unit/replication/witness/test_registers.py",
+            "test_register_keeps_the_first_value",
+            "assert values == [ARRAYS[0]] * 3",
+        ),
     ),
-    "kept-fua-write-not-applied": ((ForwardedWrites, "lookup_writes", _fua_write_not_applied),),
-    "fast-path-ignores-reservation": ((Admission, "admits", _reservation_not_checked),),
-    "added-range-not-copied": ((Growth, "_copy_next_extents", _added_range_not_copied),),
-    "new-pair-is-member-at-once": ((storage_model.pair.request, "_create_epoch", _member_from_the_start),),
-    "leaving-pair-stops-its-group": ((SettingsChange, "_switch_group", _whole_group_stopped),),
-    "forged-record-believed": ((SigningKey, "verify", _signature_not_checked),),
-    "new-witness-not-verified": ((WitnessBinding, "is_verified", _always_verified),),
+    "power-loss-forgotten": Mutant(
+        (MetadataStore, "has_lost_power", _power_never_lost),
+        caught_by=DirectedTest(
+            "tests/unit/state/test_metadata_store.py",
+            "test_only_another_boot_without_a_clean_shutdown_is_a_power_loss",
+            'assert store.has_lost_power("second")',
+        ),
+    ),
+    "register-used-again": Mutant(
+        (WitnessRegisters, "new_register", _one_register_for_ever),
+        caught_by=DirectedTest(
+            "tests/unit/replication/witness/test_registers.py",
+            "test_each_new_register_has_a_new_name",
+            "assert registers.new_register() != registers.new_register()",
+        ),
+    ),
+    "told-without-an-answer": Mutant(
+        (ForwardedWrites, "_on_reply", _acknowledged_when_sent),
+        caught_by=Search(Invariant.LINEARIZABILITY, lambda run: run.is_active_active),
+    ),
+    "failed-state-directory-ignored": Mutant(
+        (SelfFencing, "_isolate", _does_nothing),
+        caught_by=Search(
+            Invariant.AVAILABILITY, lambda run: run.is_active_active and run.schedule is Schedule.PERSISTENT
+        ),
+    ),
+    "unsaved-suspension-confirmed": Mutant(
+        (LinkTransport, "set_offline", _link_dropped_late),
+        caught_by=DirectedTest(
+            "tests/unit/replication/link/test_transport.py",
+            "test_link_is_down_as_soon_as_the_array_is_offline",
+            "assert not a.transport.is_up",
+        ),
+    ),
+    "lost-record-ignored": Mutant(
+        (record_changes, "save_record_lost", _returns_at_once),
+        caught_by=DirectedTest(
+            "tests/unit/replication/control/test_first_contact.py",
+            "test_volume_with_a_lost_record_is_a_copy_source_only_by_force",
+            "assert await refusal(pair.b.do(PairVerb.CREATE)) is Refusal.RECORD_LOST",
+        ),
+    ),
+    "stale-replica-keeps-wwid": Mutant(
+        (target.replication.control.requests, "_forced_epoch", _deleting_array_keeps_wwid),
+        caught_by=DirectedTest(
+            "tests/unit/replication/failover/test_forced_operations.py",
+            "test_forced_delete_at_the_loser_leaves_the_wwid_to_the_winner",
+            "assert pair.a.replica.wwid != WWID",
+        ),
+    ),
+    "conflict-from-stale-replica": Mutant(
+        (PairControl, "confirm_rejection", _returns_at_once),
+        caught_by=Search(
+            Invariant.NO_FALSE_REJECTION,
+            lambda run: run.is_active_active and run.fencing and run.schedule is Schedule.PERSISTENT,
+        ),
+    ),
+    "link-not-scheduled": Mutant(
+        (LinkScheduler, "set_window", _does_nothing),
+        caught_by=Search(Invariant.FAIR_LINK, lambda run: run.schedule is Schedule.FULL_LINK),
+    ),
+    "hole-at-one-replica-skipped": Mutant(
+        (PrimaryVolume, "_select_peer_holes", _peer_holes_ignored),
+        caught_by=Search(Invariant.DISCARD, lambda run: run.has_discards),
+    ),
+    "tiebreak-per-pair": Mutant(
+        (PartitionClaims, "set_if_absent", _one_request_per_register),
+        caught_by=DirectedTest(
+            "tests/unit/replication/failover/test_partition_claims.py",
+            "test_array_that_wins_one_pair_has_won_the_others_before_it_loses_the_witness",
+            "assert not failover_state.is_standalone(second.b.replica)",
+        ),
+    ),
+    "no-handover-at-stop": Mutant(
+        (PairGroup, "hand_over", _returns_at_once),
+        caught_by=DirectedTest(
+            "tests/unit/replication/failover/test_handover.py",
+            "test_peer_continues_after_planned_stop_without_the_witness",
+            "assert staying.replica.record.committed.p_serial == staying.replica.identity.serial",
+        ),
+    ),
+    "quorum-owner-survives-reset": Mutant(
+        (ReserveHolder, "on_reset", _returns_at_once),
+        caught_by=DirectedTest(
+            "tests/unit/replication/failover/test_active_active_quorum.py",
+            "test_owner_keeps_the_volume_only_if_it_renews_after_a_reset",
+            "assert timers",
+        ),
+    ),
+    "protected-without-witness": Mutant(
+        (target.replication.control.control, "build_pair_status", _protected_if_arbiter_is_witness),
+        caught_by=DirectedTest(
+            "tests/unit/replication/failover/test_protection.py",
+            "test_status_of_a_disconnected_pair_is_not_protected",
+            "assert status.protection is not Protection.PROTECTED",
+        ),
+    ),
+    "kept-fua-write-loses-its-data": Mutant(
+        (ForwardedWrites, "lookup_writes", _fua_data_zeroed),
+        caught_by=Search(Invariant.POINT_IN_TIME, lambda run: run.is_active_active),
+    ),
+    "fast-path-ignores-reservation": Mutant(
+        (Admission, "admits", _reservation_not_checked),
+        caught_by=Search(Invariant.RESERVATION_ENFORCED, lambda run: run.is_active_active and run.fencing),
+    ),
+    "added-range-not-copied": Mutant(
+        (Growth, "_copy_next_extents", _added_range_not_copied),
+        caught_by=Search(Invariant.EQUAL_REPLICAS, lambda run: run.is_active_active and run.change is Change.GROWTH),
+    ),
+    "new-pair-is-member-at-once": Mutant(
+        (storage_model.pair.request, "_create_epoch", _member_from_the_start),
+        caught_by=Search(Invariant.RECOVERY, lambda run: run.change is Change.JOIN_GROUP and not run.regroups_in_place),
+    ),
+    "leaving-pair-stops-its-group": Mutant(
+        (SettingsChange, "_switch_group", _whole_group_stopped),
+        caught_by=Search(Invariant.AVAILABILITY, lambda run: run.change is Change.LEAVE_GROUP),
+    ),
+    "forged-record-believed": Mutant(
+        (SigningKey, "verify", _signature_not_checked),
+        caught_by=DirectedTest(
+            "tests/unit/replication/witness/test_signing_key.py",
+            "test_false_record_is_rejected",
+            'assert OWN.verify("key", value, ARRAYS) is None',
+        ),
+    ),
+    "new-witness-not-verified": Mutant(
+        (WitnessBinding, "is_verified", _always_verified),
+        caught_by=DirectedTest(
+            "tests/unit/replication/witness/test_binding.py",
+            "test_new_witness_is_used_once_both_arrays_have_it_although_the_old_one_is_gone",
+            'assert not await world.settle() and "endpoints have changed"',
+        ),
+    ),
 }
-"""Patches by mutant name: (owner, attribute, function that turns the original into the faulty version)."""

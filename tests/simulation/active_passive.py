@@ -20,6 +20,7 @@ from tests.simulation.faults import Faults
 from tests.simulation.features import LOG, Schedule
 from tests.simulation.groups import Groups
 from tests.simulation.hosts import Host, Workload
+from tests.simulation.invariants import Invariant
 from tests.simulation.ledger import Ledger
 from tests.simulation.operator import Habits, Operator
 from tests.simulation.persistent_faults import Part, PersistentFaults
@@ -319,7 +320,9 @@ class ActivePassiveCluster:
             quiet = quiet + 1 if self._mirroring() else 0
             if self.loop.time() > end:
                 states = {name: {p: c.replica.state.name for p, c in a.controls.items()} for name, a in self._named()}
-                self.journal.violated(f"mirroring did not resume after all faults were repaired: {states}")
+                self.journal.violated(
+                    Invariant.RECOVERY, f"mirroring did not resume after all faults were repaired: {states}"
+                )
                 return
 
     def _named(self) -> Iterator[tuple[str, SimulatedArray]]:

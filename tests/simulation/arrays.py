@@ -268,7 +268,7 @@ class SimulatedArray:
             journal.note(self.name, "cannot reload:", error)
             await asyncio.sleep(_RESTART_SECONDS)
         except Exception as error:  # the product would report an internal error
-            journal.violated(f"the reload of {self.name} raised {error!r}")
+            journal.failed(f"the reload of {self.name} raised {error!r}")
         else:
             journal.note(self.name, "has reloaded")
             self._applied = None if array.volumes.offline.volume_names else config

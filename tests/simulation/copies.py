@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from storage_model.pair.dirty_bitmap import REGION_BYTES, BitmapUnion, DirtyBitmap
 from storage_model.pair.states import PairState
 from tests.simulation.arrays import SimulatedArray
+from tests.simulation.invariants import Invariant
 from tests.simulation.journal import Journal
 
 
@@ -38,8 +39,9 @@ class Copies:
             for region in self._differing(volumes[0].live, volumes[1].live, one.committed.size_bytes):
                 if not any(marked is not None and region in marked for marked in bitmaps):
                     self._journal.violated(
+                        Invariant.DIRTY_BITS,
                         f"{pair}: region {region} differs in epoch {one.committed.epoch}, {one.state.name} and"
-                        f" {other.state.name}, but is not dirty at either array"
+                        f" {other.state.name}, but is not dirty at either array",
                     )
 
     def check_equal(self) -> None:
@@ -47,7 +49,9 @@ class Copies:
         for pair in self._pairs:
             one, other = (array.disk.volumes[pair].live for array in self._arrays)
             for region in self._differing(one, other, len(one)):
-                self._journal.violated(f"{pair}: region {region} differs although the pair is idle in PAIR")
+                self._journal.violated(
+                    Invariant.EQUAL_REPLICAS, f"{pair}: region {region} differs although the pair is idle in PAIR"
+                )
 
     @staticmethod
     def _differing(one: bytearray, other: bytearray, size_bytes: int) -> list[int]:

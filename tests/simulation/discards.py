@@ -24,6 +24,7 @@ from tests.simulation.disks import BLOCK, list_numbers, numbered
 from tests.simulation.durability import Durability
 from tests.simulation.event_loop import Process
 from tests.simulation.features import DATA
+from tests.simulation.invariants import Invariant
 from tests.simulation.sites import SimulatedSites
 from tests.support.scsi_codecs import unmap_parameter_list
 
@@ -136,7 +137,9 @@ class DiscardingHost:
         values = volume.durable_numbers if is_flushed else list_numbers(volume.live)
         for region in regions:
             if values[region * _REGION_BLOCKS] in self._acknowledged or region in volume.stray_regions:
-                journal.violated(f"{DATA}: a discard got GOOD, but region {region} is no hole at {array.name}")
+                journal.violated(
+                    Invariant.DISCARD, f"{DATA}: a discard got GOOD, but region {region} is no hole at {array.name}"
+                )
 
 
 async def _succeeds(client: Client, cdb: bytes, data: bytes = b"") -> bool:

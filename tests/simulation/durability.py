@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from storage_model.pair.states import PairState
 from tests.simulation.arrays import SimulatedArray
+from tests.simulation.invariants import Invariant
 from tests.simulation.journal import Journal
 from tests.simulation.write_order import WriteOrder
 
@@ -57,7 +58,9 @@ class Durability:
             for array in self._arrays:
                 if array.disk.volumes[pair].is_volatile(value):
                     self._journal.violated(
-                        f"{pair}: {command} got GOOD, but a power loss at array {array.serial} could undo write {value}"
+                        Invariant.DURABLE_FLUSH,
+                        f"{pair}: {command} got GOOD, but a power loss at array {array.serial}"
+                        f" could undo write {value}",
                     )
 
     def identify_mirroring(self, pair: str) -> object:

@@ -12,6 +12,7 @@ from tests.simulation.clients import Client, write_cdb
 from tests.simulation.disks import BLOCK, numbered
 from tests.simulation.event_loop import Process
 from tests.simulation.features import BULK
+from tests.simulation.invariants import Invariant
 from tests.simulation.multipath import Verdict, judge
 from tests.simulation.sites import SimulatedSites
 
@@ -40,9 +41,9 @@ async def saturate_link(sites: SimulatedSites, operator: CliOperator) -> None:
     await asyncio.sleep(_MEASURED_SECONDS)
     for array in sites.arrays:
         if (share := written[array.name] / rate / _MEASURED_SECONDS) < _MIN_SHARE:
-            journal.violated(f"full link ({load}): the host at {array.name} got {share:.0%} of it")
+            journal.violated(Invariant.FAIR_LINK, f"full link ({load}): the host at {array.name} got {share:.0%} of it")
     if (reply := await operator.run(random.choice(sites.arrays), f"pair split {BULK}")).status:
-        journal.violated(f"full link ({load}): {reply.text}")
+        journal.violated(Invariant.FAIR_LINK, f"full link ({load}): {reply.text}")
     for host in hosts:
         sites.network.kill(host, power=False)
     for path in sites.link:
@@ -72,7 +73,9 @@ def _start_host(
             elif verdict in (Verdict.NOT_EXECUTED, Verdict.RETRY):
                 await asyncio.sleep(0.2)
             else:
-                sites.journal.violated(f"full link: a write at {array.name} failed: {verdict.name}")
+                sites.journal.violated(
+                    Invariant.FAIR_LINK, f"full link: a write at {array.name} failed: {verdict.name}"
+                )
                 return
 
     process = Process(name, sites.network.machine(name), sites.loop)

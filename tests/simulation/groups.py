@@ -13,6 +13,7 @@ from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import PairState
 from tests.simulation.disks import BLOCK
 from tests.simulation.features import DATA, LOG
+from tests.simulation.invariants import Invariant
 from tests.simulation.journal import Journal
 from tests.simulation.ledger import Ledger
 
@@ -91,8 +92,9 @@ class Groups:
                 epoch = self._ledger.record(other, serial).committed.epoch
                 if epoch < value.epoch and not self._ledger.truth(other).superseded:
                     self._journal.violated(
+                        Invariant.ATOMIC_GROUP,
                         f"array {serial} committed part of a group proposal: {other} lacks epoch {value.epoch},"
-                        f" but {pair} has epoch {record.committed.epoch}"
+                        f" but {pair} has epoch {record.committed.epoch}",
                     )
 
     def _check_suspension(
@@ -117,7 +119,8 @@ class Groups:
         }
         if left:
             self._journal.violated(
-                f"array {serial} suspends {sorted(faulty)} after an error, but {sorted(left)} keep mirroring"
+                Invariant.ATOMIC_GROUP,
+                f"array {serial} suspends {sorted(faulty)} after an error, but {sorted(left)} keep mirroring",
             )
         if LOG not in self._pairs or not {LOG, DATA} & changed.keys():
             return
@@ -169,6 +172,7 @@ class Groups:
             self._journal.outcomes["suspended group checked"] += 1
             if not data <= log <= data + 1:
                 self._journal.violated(
+                    Invariant.ATOMIC_GROUP,
                     f"the suspended S-VOLs at array {other} are not crash-consistent: the log is at step {log}, the"
-                    f" data at step {data}, and the last acknowledged step is {done.step}"
+                    f" data at step {data}, and the last acknowledged step is {done.step}",
                 )

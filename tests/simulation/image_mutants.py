@@ -1,4 +1,4 @@
-"""Simulator mutants for resync images (I12). Each omits one safeguard, and the simulator must catch it."""
+"""Simulator mutants for resync images (I12). Each omits one safeguard."""
 
 from copy import copy
 from dataclasses import replace
@@ -14,7 +14,9 @@ from target.replication.resync.images import ResyncImages
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.side_file import SideFile
 from target.snapshots.snapshot_volume import SnapshotVolume
-from tests.simulation.active_active_mutants import Method, Patch
+from tests.simulation.features import Features, Schedule
+from tests.simulation.invariants import Invariant
+from tests.simulation.mutant import DirectedTest, Method, Mutant, Search
 
 
 class _WithoutFlush:
@@ -95,18 +97,62 @@ def _read_from_previous_region(original: Method) -> Method:
     return read
 
 
-IMAGE_MUTANTS: dict[str, tuple[Patch, ...]] = {
-    "no-resync-image": ((ResyncImages, "_take_missing", _not_taken),),
-    "second-image-on-restart": (
+def _interrupts_resync(run: Features) -> bool:
+    return run.is_active_active and run.schedule is Schedule.INTERRUPTED_RESYNC
+
+
+IMAGE_MUTANTS = {
+    "no-resync-image": Mutant(
+        (ResyncImages, "_take_missing", _not_taken),
+        caught_by=Search(Invariant.POINT_IN_TIME, _interrupts_resync),
+    ),
+    "second-image-on-restart": Mutant(
         (ResyncImages, "_release_unusable", _all_released),
         (images, "describe_inconsistency", lambda original: lambda replica: ""),
+        caught_by=DirectedTest(
+            "tests/unit/replication/resync/test_images.py",
+            "test_restarted_resync_keeps_the_first_image",
+            "assert snapshot_numbers(interrupted.b) == first_images",
+        ),
     ),
-    "bit-before-data-flush": ((SideFile, "store", _stored_without_flush(1)),),
-    "write-before-bit-flush": ((SideFile, "store", _stored_without_flush(2)),),
-    "fast-path-bypasses-image": ((SnapshotVolume, "_write_now", _unchecked),),
-    "wrong-region-copied-ahead": ((SnapshotChain, "_read_predicted", _read_from_previous_region),),
-    "image-released-before-group": ((ReplicaGroup, "_save", _released_in_pair),),
-    "restored-regions-unmarked": ((images, "DirtyBitmap", _always_empty),),
-    "restore-not-flushed": ((target.snapshots.chain, "write_back", _restored_without_flush),),
-    "restore-keeps-wwid": ((storage_model.pair.request, "make_takeover_epoch", _wwid_kept),),
+    "bit-before-data-flush": Mutant(
+        (SideFile, "store", _stored_without_flush(1)),
+        caught_by=Search(Invariant.POINT_IN_TIME, _interrupts_resync),
+    ),
+    "write-before-bit-flush": Mutant(
+        (SideFile, "store", _stored_without_flush(2)),
+        caught_by=Search(Invariant.POINT_IN_TIME, _interrupts_resync),
+    ),
+    "fast-path-bypasses-image": Mutant(
+        (SnapshotVolume, "_write_now", _unchecked),
+        caught_by=Search(Invariant.POINT_IN_TIME, _interrupts_resync),
+    ),
+    "wrong-region-copied-ahead": Mutant(
+        (SnapshotChain, "_read_predicted", _read_from_previous_region),
+        caught_by=Search(Invariant.STABLE_SNAPSHOTS, lambda run: run.has_snapshots),
+    ),
+    "image-released-before-group": Mutant(
+        (ReplicaGroup, "_save", _released_in_pair),
+        caught_by=DirectedTest(
+            "tests/unit/replication/resync/test_images.py",
+            "test_first_copy_takes_no_image_and_pair_releases_that_of_a_resync",
+            "assert (image_states(sites.b), snapshot_numbers(sites.b)) == (both(None), set())",
+        ),
+    ),
+    "restored-regions-unmarked": Mutant(
+        (images, "DirtyBitmap", _always_empty),
+        caught_by=DirectedTest(
+            "tests/unit/replication/resync/test_images.py",
+            "test_returning_source_is_a_split_brain_although_its_bitmap_is_clean",
+            "assert contents(sites.a) == contents(sites.b) == {expected}",
+        ),
+    ),
+    "restore-not-flushed": Mutant(
+        (target.snapshots.chain, "write_back", _restored_without_flush),
+        caught_by=Search(Invariant.POINT_IN_TIME, _interrupts_resync),
+    ),
+    "restore-keeps-wwid": Mutant(
+        (storage_model.pair.request, "make_takeover_epoch", _wwid_kept),
+        caught_by=Search(Invariant.POINT_IN_TIME, _interrupts_resync),
+    ),
 }

@@ -26,6 +26,7 @@ from storage_model.volume import VolumeError
 from tests.simulation.arrays import REGIONS, SimulatedArray
 from tests.simulation.disks import BLOCK, list_numbers
 from tests.simulation.features import BULK
+from tests.simulation.invariants import Invariant
 from tests.simulation.journal import Journal
 from tests.simulation.recovery import read_image
 from tests.simulation.write_order import Contents, WriteOrder
@@ -204,7 +205,10 @@ class Images:
             replica.imaged_at = now
         if record.is_restoring and not before.is_restoring:
             if record.committed.wwid and record.committed.wwid == before.committed.wwid:
-                self._journal.violated(f"I12: {array.name} restores the image of {replica.pair}, but keeps its WWID")
+                self._journal.violated(
+                    Invariant.POINT_IN_TIME,
+                    f"I12: {array.name} restores the image of {replica.pair}, but keeps its WWID",
+                )
             self.restoring(array)
         elif before.is_restoring and not is_new_epoch and replica.is_consistent and not replica.is_exempt:
             self._journal.outcomes["image restored"] += 1
@@ -256,14 +260,19 @@ class Images:
             self._check_order(replica, "the volume", values)
         elif not number:
             problem = replica.record.image_problem or "no reason is reported"
-            self._journal.violated(f"I12: {pair} at {array.name} is inconsistent and has no resync image: {problem}")
+            self._journal.violated(
+                Invariant.POINT_IN_TIME,
+                f"I12: {pair} at {array.name} is inconsistent and has no resync image: {problem}",
+            )
         if number not in needed:
             return values
         try:
             values = _truncate(pair, list_numbers(read_image(array, pair, number, data, self._random)))
         except VolumeError as error:
             if not replica.has_had_fault:
-                self._journal.violated(f"I12: the resync image of {pair} at {array.name} is lost: {error}")
+                self._journal.violated(
+                    Invariant.POINT_IN_TIME, f"I12: the resync image of {pair} at {array.name} is lost: {error}"
+                )
             self._exempt(replica, "dropped after a fault")
             return ()
         self._check_order(replica, "the resync image", values)
@@ -277,8 +286,12 @@ class Images:
     def _check_age(self, replica: _Replica, what: str, values: tuple[int, ...]) -> None:
         """Check that ``values`` are the replica's contents from before the first attempt to resync it."""
         if replica.imaged and (change := self._order.find_change(values, replica.imaged, replica.imaged_at)):
-            self._journal.violated(f"I12: {what} of {replica.pair} at {replica.array.name} has changed: {change}")
+            self._journal.violated(
+                Invariant.POINT_IN_TIME, f"I12: {what} of {replica.pair} at {replica.array.name} has changed: {change}"
+            )
 
     def _require(self, array: SimulatedArray, what: str, problem: str) -> None:
         if problem:
-            self._journal.violated(f"I12: {what} at {array.name} is not of one point in time: {problem}")
+            self._journal.violated(
+                Invariant.POINT_IN_TIME, f"I12: {what} at {array.name} is not of one point in time: {problem}"
+            )

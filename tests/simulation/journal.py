@@ -4,6 +4,8 @@ import hashlib
 from collections import Counter
 from collections.abc import Callable
 
+from tests.simulation.invariants import Invariant
+
 _LINE = 240
 
 
@@ -16,6 +18,7 @@ class Journal:
         self.faults: Counter[str] = Counter()
         self.outcomes: Counter[str] = Counter()
         self.violations: list[str] = []
+        self.violated_invariant: Invariant | None = None
         self.ended: Callable[[], None] = lambda: None
 
     def note(self, *what: object) -> None:
@@ -25,8 +28,14 @@ class Journal:
         self.faults[kind] += 1
         self.note("FAULT", kind, *what)
 
-    def violated(self, text: str) -> None:
-        """Record a violation. The first one ends the run, because later ones would be its consequences."""
+    def violated(self, invariant: Invariant, text: str) -> None:
+        """Record that a checker has found a violation of ``invariant``."""
+        if not self.violations:
+            self.violated_invariant = invariant
+        self.failed(text)
+
+    def failed(self, text: str) -> None:
+        """Record a failure, such as an exception. The first one ends the run, because later ones would follow it."""
         self.note("VIOLATION", text)
         if not self.violations:
             self.violations.append(text)

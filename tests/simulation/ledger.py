@@ -11,6 +11,7 @@ from math import inf
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import PairState, Side
+from tests.simulation.invariants import Invariant
 from tests.simulation.journal import Journal
 
 
@@ -101,7 +102,9 @@ class Ledger:
         accepted = f", vote {record.prepared.epoch}" if record.prepared is not None else ""
         self._journal.note(serial, pair, _describe(record.committed), "now", record.state.name + accepted)
         if record.committed.epoch < before.committed.epoch:
-            self._journal.violated(f"{pair}: array {serial} rolled back to epoch {record.committed.epoch}")
+            self._journal.violated(
+                Invariant.EPOCH_AGREEMENT, f"{pair}: array {serial} rolled back to epoch {record.committed.epoch}"
+            )
         self._records[pair, serial] = record
         if record.committed.epoch > before.committed.epoch:
             if self._is_lone_race(serial, pair, before, record):  # first, because it must not use up a takeover
@@ -114,7 +117,8 @@ class Ledger:
         self._votes_of(serial, pair, record)
         if record.committed.epoch > self.truth(pair).epoch:
             self._journal.violated(
-                f"{pair}: array {serial} committed epoch {record.committed.epoch} without the peer's vote"
+                Invariant.EPOCH_AGREEMENT,
+                f"{pair}: array {serial} committed epoch {record.committed.epoch} without the peer's vote",
             )
 
     def _is_forced(self, serial: str, pair: str, value: PairEpoch) -> bool:
@@ -130,7 +134,7 @@ class Ledger:
         whole = before.was_in_sync or before.committed.source is own_side
         if (before.committed.superseded == serial or not whole) and not (incomplete or restores):
             what = "which is superseded" if whole else "whose replica is inconsistent"
-            self._journal.violated(f"{pair}: epoch {value.epoch} promotes array {serial}, {what}")
+            self._journal.violated(Invariant.PROMOTION, f"{pair}: epoch {value.epoch} promotes array {serial}, {what}")
         self._go_alone(serial, pair, value)
         if restores or not whole:  # tests.simulation.images checks the contents of a restored replica
             self._journal.outcomes["takeover with image" if restores else "incomplete half promoted"] += 1
@@ -201,7 +205,8 @@ class Ledger:
         self._votes.add((pair, serial, value.epoch))
         if known != value:
             self._journal.violated(
-                f"{pair}: epoch {value.epoch} has two values: {_describe(known)} and {_describe(value)}"
+                Invariant.EPOCH_AGREEMENT,
+                f"{pair}: epoch {value.epoch} has two values: {_describe(known)} and {_describe(value)}",
             )
 
     def _count(self, pair: str, record: PairRecord) -> None:
@@ -212,7 +217,8 @@ class Ledger:
                 outdated = self.truth(pair).superseded
                 if outdated and value.p_serial == outdated and value.state is not PairState.COPY:
                     self._journal.violated(
-                        f"{pair}: epoch {value.epoch} promotes array {outdated}, which is superseded"
+                        Invariant.PROMOTION,
+                        f"{pair}: epoch {value.epoch} promotes array {outdated}, which is superseded",
                     )
                 self._decide(pair, value)
 
@@ -241,7 +247,8 @@ class Ledger:
         epochs = self._during(pair, begin, end)
         if not any(_owned_by_host(value, serial, nexus) for value in epochs):
             self._journal.violated(
-                f"{pair}: {nexus.initiator_name} got GOOD, but the owner was {[str(v.owner) for v in epochs]}"
+                Invariant.ONE_OWNER,
+                f"{pair}: {nexus.initiator_name} got GOOD, but the owner was {[str(v.owner) for v in epochs]}",
             )
 
     def written(self, pair: str, serial: str, nexus: ITNexus, begin: float, end: float) -> None:
@@ -251,7 +258,8 @@ class Ledger:
         epochs = self._during(pair, begin, end)
         if not any(value.owner is None or _owned_by_host(value, serial, nexus) for value in epochs):
             self._journal.violated(
-                f"{pair}: a write by {nexus.initiator_name} was acknowledged while {epochs[0].owner} owned the volume"
+                Invariant.ONE_OWNER,
+                f"{pair}: a write by {nexus.initiator_name} was acknowledged while {epochs[0].owner} owned the volume",
             )
 
 

@@ -32,6 +32,7 @@ from tests.simulation.disks import BLOCK, number_of, numbered
 from tests.simulation.durability import Durability
 from tests.simulation.features import DATA, Change
 from tests.simulation.host_machine import SHIM, HostMachine
+from tests.simulation.invariants import Invariant
 from tests.simulation.oracle import Oracle
 from tests.simulation.sites import SimulatedSites
 
@@ -336,7 +337,10 @@ class MultipathHost(HostMachine):
         value = sent.value
         ended = now if verdict in (Verdict.GOOD, Verdict.MISCOMPARE) else inf
         if verdict is Verdict.WRITE_PROTECTED:
-            self._journal.violated(f"{sent.who} got DATA PROTECT, write protected, for an active/active volume")
+            self._journal.violated(
+                Invariant.NO_FALSE_REJECTION,
+                f"{sent.who} got DATA PROTECT, write protected, for an active/active volume",
+            )
         shows_admission = verdict is Verdict.CONFLICT or (verdict is Verdict.GOOD and kind is not Kind.READ)
         if shows_admission and command.pair == DATA and not self.may_be_registered:
             oracle.check_admission(command.wwid, sent.who, sent.began, is_conflict=verdict is Verdict.CONFLICT)
@@ -352,7 +356,10 @@ class MultipathHost(HostMachine):
             result = ScsiStatus(outcome.status).name if sense is None else f"{sense.sense_key:X}/{sense.asc_ascq:04X}"
             self._journal.note(sent.who, kind.name, command.pair, value, "fails with", result)
             if sense is not None and sense.asc_ascq == AscAscq.LOGICAL_BLOCK_ADDRESS_OUT_OF_RANGE:
-                self._journal.violated(f"{sent.who}: block {command.lba} is out of range, but was within the capacity")
+                self._journal.violated(
+                    Invariant.NO_FALSE_REJECTION,
+                    f"{sent.who}: block {command.lba} is out of range, but was within the capacity",
+                )
             if _promises_no_effect(kind, outcome):
                 oracle.not_executed(value, result)
                 return verdict

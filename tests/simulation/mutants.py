@@ -4,8 +4,7 @@ A mutant replaces product methods only while a seed runs, so the product needs n
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
@@ -38,14 +37,14 @@ from target.scsi.unit.reservation_effects import LocalReservations
 from target.state.metadata_store import MetadataStore
 from target.volumes.shared_flushes import SharedFlushes
 from target.volumes.unflushed_writes import UnflushedWrites
-from tests.simulation.active_active_mutants import ACTIVE_ACTIVE_MUTANTS, Patch
+from tests.simulation.active_active_mutants import ACTIVE_ACTIVE_MUTANTS
+from tests.simulation.features import LOG
 from tests.simulation.image_mutants import IMAGE_MUTANTS
+from tests.simulation.invariants import Invariant
+from tests.simulation.mutant import DirectedTest, Method, Mutant, Search, background
 from tests.simulation.quorum_mutants import QUORUM_MUTANTS
 from tests.simulation.state_directory import SimulatedBitmapFile
 from tests.simulation.vault.mutants import BACKUP_MUTANTS
-
-Method = Callable[..., Any]
-_background: list[Awaitable[Any]] = []
 
 
 def _cleared_on_send(original: Method) -> Method:
@@ -76,7 +75,7 @@ def _acknowledged_early(original: Method) -> Method:
         if frame.type is not FrameType.WRITE:
             result: Frame = await original(self, frame)
             return result
-        _background.append(asyncio.ensure_future(original(self, frame)))
+        background.append(asyncio.ensure_future(original(self, frame)))
         return Frame(FrameType.ANSWER)
 
     return carry_out
@@ -96,7 +95,7 @@ def _first_of_a_burst(original: Method) -> Method:
 
 def _decided_alone(original: Method) -> Method:
     async def propose(self: Any, values: Any, **options: bool) -> None:
-        _background.append(asyncio.ensure_future(original(self, values, **options)))
+        background.append(asyncio.ensure_future(original(self, values, **options)))
         await self.apply(values, {})
 
     return propose
@@ -170,13 +169,13 @@ def _nothing_to_do_in_pair(original: Method) -> Method:
 
 
 def _merged(original: Method) -> Method:
-    async def request(self: Any, request: PairRequest) -> int:
+    async def request(self: Any, request: PairRequest, precondition: Any = None) -> int:
         record = self.replica.record
         unnamed = request.verb in (PairVerb.RESYNC, PairVerb.SWAP_RESYNC) and request.claim is None
         if unnamed and record.committed.superseded and record.state is PairState.PSUE:
             verb = PairVerb.RECOVER if request.verb is PairVerb.RESYNC else PairVerb.SWAP_RECOVER
             request = replace(request, verb=verb, good_side=Side.P_VOL)
-        return int(await original(self, request))
+        return int(await original(self, request, precondition))
 
     return request
 
@@ -197,7 +196,7 @@ def _vote_sent_before_durable(original: Method) -> Method:
             return
         for name, record in records.items():
             self[name].apply_record(record)
-        _background.append(asyncio.ensure_future(self._store.save_pairs(records)))
+        background.append(asyncio.ensure_future(self._store.save_pairs(records)))
 
     return save
 
@@ -261,7 +260,7 @@ def _not_waiting(original: Method) -> Method:
 def _update_sent_before_vote(original: Method) -> Method:
     async def ask(self: Any, proposal: Any) -> asyncio.Event:
         ended: asyncio.Event = await self._apply(proposal)
-        _background.append(asyncio.ensure_future(self._request(FrameType.RESERVATION, proposal.encode())))
+        background.append(asyncio.ensure_future(self._request(FrameType.RESERVATION, proposal.encode())))
         return ended
 
     return ask
@@ -345,71 +344,242 @@ def _even_if_copied(original: Method) -> Method:
 
 def _covered_without_a_save(original: Method) -> Method:
     async def activate(self: Any, regions: Any) -> None:
-        _background.append(asyncio.ensure_future(original(self, regions)))
+        background.append(asyncio.ensure_future(original(self, regions)))
 
     return activate
 
 
-MUTANTS: dict[str, tuple[Patch, ...]] = {
-    "batches-overlap": ((ExtentLock, "try_acquire", _succeeds), (ExtentLock, "release", _succeeds)),
-    "batch-precedes-its-write-intent": ((DirtyRegions, "_activate", _covered_without_a_save),),
-    "bitmap-cleared-on-send": ((DirtyRegions, "begin_write", _cleared_on_send),),
-    "extent-drops-unflushed-regions": ((DirtyRegions, "_encode_pages", _only_extents_saved),),
-    "peer-power-loss-ignored": ((Frame, "has_kept_cache", _cache_always_kept),),
-    "s-vol-acknowledges-early": ((SecondaryVolume, "_execute", _acknowledged_early),),
-    "checksum-of-first-block": ((comparison, "compute_digests", _first_block_only),),
-    "burst-written-in-part": ((SecondaryVolume, "_decode_writes", _first_of_a_burst),),
-    "good-before-vote": ((Votes, "propose", _decided_alone),),
-    "vote-told-before-durable": ((ReplicaGroup, "_save", _vote_sent_before_durable),),
-    "swap-discards": ((storage_model.pair.request, "_resync_epoch", _new_p_vol_is_good),),
-    "marks-not-durable": ((SimulatedBitmapFile, "save", _not_saved),),
-    "marks-forgotten": ((SimulatedBitmapFile, "load", _forgotten),),
-    "suspended-writes-unmarked": ((DirtyRegions, "mark_out_of_sync", _unmarked),),
-    "write-to-copied-region-deferred": ((ResyncDeferral, "_will_be_copied", _even_if_copied),),
-    "gate-does-not-wait": ((WriteGate, "drain", _not_waiting),),
-    "resync-succeeds-in-pair": ((PairControl, "request", _nothing_to_do_in_pair),),
-    "flush-of-one-copy": ((PrimaryVolume, "_flush_both", _local_flush),),
-    "late-flush-joins-running-one": ((Batcher, "submit", _joins_running_flush),),
-    "early-flush-counts-for-later-write": (
+MUTANTS = {
+    "batches-overlap": Mutant(
+        (ExtentLock, "try_acquire", _succeeds),
+        (ExtentLock, "release", _succeeds),
+        caught_by=DirectedTest(
+            "tests/unit/replication/data_path/test_write_batch.py",
+            "test_overlapping_write_does_not_join_batch",
+            'assert submit_write(pair.a.volume, 0, block("second")) is None',
+        ),
+    ),
+    "batch-precedes-its-write-intent": Mutant(
+        (DirtyRegions, "_activate", _covered_without_a_save),
+        caught_by=DirectedTest(
+            "tests/unit/replication/replica/test_dirty_regions.py",
+            "test_dirty_bit_is_durable_before_call_returns",
+            "assert not marking.done()",
+        ),
+    ),
+    "bitmap-cleared-on-send": Mutant(
+        (DirtyRegions, "begin_write", _cleared_on_send),
+        caught_by=DirectedTest(
+            "tests/unit/replication/replica/test_dirty_regions.py",
+            "test_region_written_again_costs_no_save",
+            "len(dirty.bitmap) == 3",
+        ),
+    ),
+    "extent-drops-unflushed-regions": Mutant(
+        (DirtyRegions, "_encode_pages", _only_extents_saved),
+        caught_by=DirectedTest(
+            "tests/unit/replication/replica/test_dirty_regions.py",
+            "test_excess_write_intents_are_cleared_except_those_in_flight",
+            "assert list(store.restarted(SIZE).bitmap) == [0, 1, 2]",
+        ),
+    ),
+    "peer-power-loss-ignored": Mutant(
+        (Frame, "has_kept_cache", _cache_always_kept),
+        caught_by=DirectedTest(
+            "tests/unit/replication/replica/test_intent_log_recovery.py",
+            "test_peers_power_loss_adds_the_unflushed_regions_to_one_resync",
+            "assert pair.a.disk.volume.contents() == pair.b.disk.volume.contents()",
+        ),
+    ),
+    "s-vol-acknowledges-early": Mutant(
+        (SecondaryVolume, "_execute", _acknowledged_early),
+        caught_by=Search(Invariant.DURABLE_FLUSH, lambda run: not run.is_active_active),
+    ),
+    "checksum-of-first-block": Mutant(
+        (comparison, "compute_digests", _first_block_only),
+        caught_by=DirectedTest(
+            "tests/unit/replication/data_path/test_comparison.py",
+            "test_only_differing_blocks_and_checksums_cross_the_link",
+            "assert volume.contents() == expected",
+        ),
+    ),
+    "burst-written-in-part": Mutant(
+        (SecondaryVolume, "_decode_writes", _first_of_a_burst),
+        caught_by=Search(Invariant.POINT_IN_TIME),
+    ),
+    "good-before-vote": Mutant(
+        (Votes, "propose", _decided_alone),
+        caught_by=Search(Invariant.EPOCH_AGREEMENT, lambda run: not run.is_active_active),
+    ),
+    "vote-told-before-durable": Mutant(
+        (ReplicaGroup, "_save", _vote_sent_before_durable),
+        caught_by=Search(Invariant.DURABLE_PROMISES),
+    ),
+    "swap-discards": Mutant(
+        (storage_model.pair.request, "_resync_epoch", _new_p_vol_is_good),
+        caught_by=DirectedTest(
+            "tests/unit/storage_model/pair/test_request.py",
+            "test_swap_copies_from_the_old_p_vol_unless_only_the_s_vol_was_written",
+            "assert (value.p_serial, value.source, value.s_vol_writable) == (B, source, False)",
+        ),
+    ),
+    "marks-not-durable": Mutant(
+        (SimulatedBitmapFile, "save", _not_saved),
+        caught_by=Search(Invariant.DIRTY_BITS, lambda run: run.power_loss_during_fetch),
+    ),
+    "marks-forgotten": Mutant(
+        (SimulatedBitmapFile, "load", _forgotten),
+        caught_by=Search(Invariant.DIRTY_BITS, lambda run: run.power_loss_during_fetch),
+    ),
+    "suspended-writes-unmarked": Mutant(
+        (DirtyRegions, "mark_out_of_sync", _unmarked),
+        caught_by=Search(Invariant.DIRTY_BITS, lambda run: not run.is_active_active),
+    ),
+    "write-to-copied-region-deferred": Mutant(
+        (ResyncDeferral, "_will_be_copied", _even_if_copied),
+        caught_by=DirectedTest(
+            "tests/unit/replication/data_path/test_resync_deferral.py",
+            "test_batch_is_mirrored_without_its_writes_to_pending_regions",
+            'assert (pair.b.stored(PENDING), pair.b.stored(IN_SYNC)) == ("", "mirrored")',
+        ),
+    ),
+    "gate-does-not-wait": Mutant(
+        (WriteGate, "drain", _not_waiting),
+        caught_by=DirectedTest(
+            "tests/unit/replication/replica/test_write_gate.py",
+            "test_close_waits_for_the_write_in_flight",
+            "assert not closing.done()",
+        ),
+    ),
+    "resync-succeeds-in-pair": Mutant(
+        (PairControl, "request", _nothing_to_do_in_pair),
+        caught_by=Search(Invariant.ONE_OWNER, lambda run: not run.is_active_active),
+    ),
+    "flush-of-one-copy": Mutant(
+        (PrimaryVolume, "_flush_both", _local_flush),
+        caught_by=DirectedTest(
+            "tests/unit/replication/data_path/test_group_commit.py",
+            "test_late_flushes_share_one_new_flush_at_each_replica",
+            'assert len(disk.held("flush")) == MAX_CONCURRENT_FLUSHES',
+        ),
+    ),
+    "late-flush-joins-running-one": Mutant(
+        (Batcher, "submit", _joins_running_flush),
+        caught_by=Search(Invariant.DURABLE_FLUSH, lambda run: not run.is_active_active),
+    ),
+    "early-flush-counts-for-later-write": Mutant(
         (SharedFlushes, "_flush", _early_flush_noted),
         (SharedFlushes, "commit", _follows_any_early_flush),
+        caught_by=DirectedTest(
+            "tests/unit/volumes/test_shared_flushes.py",
+            "test_write_after_an_early_flush_gets_a_flush_of_its_own",
+            "assert disk.syncs[-1] is not early",
+        ),
     ),
-    "s-vol-ignores-fua": ((SecondaryVolume, "_apply_write", _fua_not_mirrored),),
-    "stale-read-after-swap": ((PrimaryVolume, "read", _stale_read),),
-    "entry-told-before-vote": ((PairReservations, "_propose", _update_sent_before_vote),),
-    "abort-not-awaited": (
+    "s-vol-ignores-fua": Mutant(
+        (SecondaryVolume, "_apply_write", _fua_not_mirrored),
+        caught_by=Search(Invariant.DURABLE_FLUSH, lambda run: not run.is_active_active),
+    ),
+    "stale-read-after-swap": Mutant(
+        (PrimaryVolume, "read", _stale_read),
+        caught_by=Search(Invariant.NO_LOST_WRITE, lambda run: run.power_loss_during_fetch),
+    ),
+    "entry-told-before-vote": Mutant(
+        (PairReservations, "_propose", _update_sent_before_vote),
+        caught_by=Search(Invariant.RESERVATION_STATE, lambda run: run.fencing and not run.is_active_active),
+    ),
+    "abort-not-awaited": Mutant(
         (PairReservations, "_wait_for_peer_aborts", _not_awaited),
         (LocalReservations, "abort", _ended_at_once),
+        caught_by=Search(Invariant.FENCING, lambda run: run.tardy > 0.1 and run.fencing and run.fencing.preempt >= 0.5),
     ),
-    "table-not-durable": ((PairReservations, "_save", _table_in_memory),),
-    "doubt-forgotten": ((PairReservations, "_update_unit", _doubt_forgotten),),
-    "outdated-half-is-good": ((storage_model.pair.request, "_resync_epoch", _outdated_is_good),),
-    "takeover-without-outdated": ((storage_model.pair.request, "make_takeover_epoch", _taken_over_unmarked),),
-    "split-brain-not-seen": ((Handshake, "try_reconcile", _always_reconcilable),),
-    "split-brain-merged": ((PairControl, "request", _merged),),
-    "incomplete-half-taken-over": ((storage_model.pair.request, "make_takeover_epoch", _complete_or_not),),
-    "fault-suspends-one-of-a-group": ((ReplicaGroup, "stop_mirroring", _suspended_alone),),
-    "group-saved-one-by-one": ((MetadataStore, "save_pairs", _one_by_one),),
-    "earlier-state-believed": ((GenerationExchange, "detect_rollback", _believed),),
-    "ready-and-refusing": ((host_access, "_is_readable", _always_readable),),
-    "flush-error-told-once": (
+    "table-not-durable": Mutant(
+        (PairReservations, "_save", _table_in_memory),
+        caught_by=Search(Invariant.DURABLE_PROMISES, lambda run: run.fencing),
+    ),
+    "doubt-forgotten": Mutant(
+        (PairReservations, "_update_unit", _doubt_forgotten),
+        caught_by=DirectedTest(
+            "tests/unit/replication/control/test_reservations.py",
+            "test_link_loss_at_any_frame_of_preempt_never_admits_two_hosts",
+            "assert not at.a.has_access",
+        ),
+    ),
+    "outdated-half-is-good": Mutant(
+        (storage_model.pair.request, "_resync_epoch", _outdated_is_good),
+        caught_by=Search(Invariant.RESYNC_SOURCE, lambda run: run.force == 1),
+    ),
+    "takeover-without-outdated": Mutant(
+        (storage_model.pair.request, "make_takeover_epoch", _taken_over_unmarked),
+        caught_by=Search(Invariant.EPOCH_AGREEMENT, lambda run: run.force == 1),
+    ),
+    "split-brain-not-seen": Mutant(
+        (Handshake, "try_reconcile", _always_reconcilable),
+        caught_by=DirectedTest(
+            "tests/unit/replication/failover/test_forced_takeover.py",
+            "test_writes_at_both_arrays_are_split_brain_until_source_is_named",
+            "assert flags(b) == StatusFlag.PEER_SUPERSEDED | StatusFlag.SPLIT_BRAIN",
+        ),
+    ),
+    "split-brain-merged": Mutant(
+        (PairControl, "request", _merged),
+        caught_by=DirectedTest(
+            "tests/unit/replication/failover/test_forced_takeover.py",
+            "test_former_p_vol_is_superseded_on_reconnect_and_rejects_promotion",
+            "assert await refusal(site.do(verb)) is Refusal.SUSPENDED_BY_ERROR",
+        ),
+    ),
+    "incomplete-half-taken-over": Mutant(
+        (storage_model.pair.request, "make_takeover_epoch", _complete_or_not),
+        caught_by=Search(
+            Invariant.PROMOTION, lambda run: run.force == 1 and run.power_loss_during_fetch and not run.split_brain
+        ),
+    ),
+    "fault-suspends-one-of-a-group": Mutant(
+        (ReplicaGroup, "stop_mirroring", _suspended_alone),
+        caught_by=Search(Invariant.ATOMIC_GROUP, lambda run: LOG in run.group and not run.is_active_active),
+    ),
+    "group-saved-one-by-one": Mutant(
+        (MetadataStore, "save_pairs", _one_by_one),
+        caught_by=Search(Invariant.ATOMIC_GROUP, lambda run: LOG in run.group and not run.is_active_active),
+    ),
+    "earlier-state-believed": Mutant(
+        (GenerationExchange, "detect_rollback", _believed),
+        caught_by=DirectedTest(
+            "tests/unit/replication/link/test_generation_exchange.py",
+            "test_rollback_to_before_a_connection_is_detected",
+            "assert found == {B}",
+        ),
+    ),
+    "ready-and-refusing": Mutant(
+        (host_access, "_is_readable", _always_readable),
+        caught_by=Search(Invariant.READINESS, lambda run: not run.is_active_active),
+    ),
+    "flush-error-told-once": Mutant(
         (UnflushedWrites, "mark_all_lost", _flush_error_reported_once),
         (local_disk, "flush", _flush_error_not_shared),
+        caught_by=DirectedTest(
+            "tests/unit/replication/replica/test_lost_writes.py",
+            "test_replica_that_lost_writes_is_failed_whichever_flush_detects_it",
+            "assert (pair.a.replica.state, pair.b.replica.state) == (PairState.PSUE, PairState.PSUE)",
+        ),
     ),
-    "quorum-open-to-all": ((host_access, "_quorum_write_status", _open_to_all),),
+    "quorum-open-to-all": Mutant(
+        (host_access, "_quorum_write_status", _open_to_all),
+        caught_by=DirectedTest(
+            "tests/unit/replication/replica/test_owner_nexus.py",
+            "test_second_login_with_same_name_is_not_owner_while_owner_is_logged_in",
+            "assert await new.run(WRITE) is CONFLICT",
+        ),
+    ),
     **ACTIVE_ACTIVE_MUTANTS,
     **IMAGE_MUTANTS,
 }
-"""Patches by mutant name: (owner, attribute, function that turns the original into the faulty version)."""
+"""The mutants of the replication simulator, by name."""
+
+ALL_MUTANTS = MUTANTS | BACKUP_MUTANTS | QUORUM_MUTANTS
 
 
-@contextmanager
-def apply_mutant(name: str | None) -> Iterator[None]:
+def apply_mutant(name: str | None) -> AbstractContextManager[None]:
     """Apply the named mutant for the duration of the context. None applies no patches."""
-    with ExitStack() as undo:
-        for owner, attribute, mutate in (MUTANTS | BACKUP_MUTANTS | QUORUM_MUTANTS)[name] if name is not None else ():
-            original = getattr(owner, attribute)
-            setattr(owner, attribute, mutate(original))
-            undo.callback(setattr, owner, attribute, original)
-        undo.callback(_background.clear)
-        yield
+    return nullcontext() if name is None else ALL_MUTANTS[name].applied()

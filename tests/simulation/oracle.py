@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from math import inf
 
 from tests.chaos.active_active.history import EMPTY, Kind, Operation, around, first_impossible
+from tests.simulation.invariants import Invariant
 from tests.simulation.journal import Journal
 
 _UNKNOWN = -2
@@ -78,9 +79,14 @@ class Oracle:
             history = self._complete(recorded)
             if impossible := first_impossible(history):
                 if impossible.kind is Kind.READ and (result := self._not_executed.get(impossible.value)):
-                    self._journal.violated(f"{impossible}, but that write got {result}, which means not executed")
+                    self._journal.violated(
+                        Invariant.LINEARIZABILITY,
+                        f"{impossible}, but that write got {result}, which means not executed",
+                    )
                 lines = "\n    ".join(map(str, around(history, impossible)))
-                self._journal.violated(f"WWID {wwid}, block {lba}: {impossible}; before it:\n    {lines}")
+                self._journal.violated(
+                    Invariant.LINEARIZABILITY, f"WWID {wwid}, block {lba}: {impossible}; before it:\n    {lines}"
+                )
         self._histories.clear()
         self._excused_at = inf
 
@@ -127,6 +133,10 @@ class Oracle:
         self.explained += 1
         now = self._journal.clock()
         if is_conflict and not any(each.cleared >= began for each in self._reservations):
-            self._journal.violated(f"{who} got RESERVATION CONFLICT, but the volume was not reserved")
+            self._journal.violated(
+                Invariant.NO_FALSE_REJECTION, f"{who} got RESERVATION CONFLICT, but the volume was not reserved"
+            )
         if not is_conflict and any(each.granted < began and now < each.contested for each in self._reservations):
-            self._journal.violated(f"{who} wrote to a volume that another host had reserved")
+            self._journal.violated(
+                Invariant.RESERVATION_ENFORCED, f"{who} wrote to a volume that another host had reserved"
+            )

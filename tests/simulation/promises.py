@@ -10,6 +10,7 @@ from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from target.replication.control.control import PairControl
 from target.replication.link.transport import LinkTransport
 from tests.simulation.arrays import SimulatedArray
+from tests.simulation.invariants import Invariant
 from tests.simulation.sites import SimulatedSites
 
 _PROMISES = (FrameType.PROPOSE, FrameType.STATE, FrameType.RESERVATION)
@@ -35,7 +36,10 @@ def checking_promises(sites: SimulatedSites) -> Iterator[None]:
             identity = control.replica.identity
             array = next(array for array in sites.arrays if array.serial == identity.serial)
             if lost := _lost_by_restart(array, control, kind):
-                sites.journal.violated(f"{identity.name}: {array.name} confirmed {kind.name}, but a restart {lost}")
+                sites.journal.violated(
+                    Invariant.DURABLE_PROMISES,
+                    f"{identity.name}: {array.name} confirmed {kind.name}, but a restart {lost}",
+                )
         send(link, frame)
 
     with patch.object(PairControl, "receive", on_receive), patch.object(LinkTransport, "send", on_send):

@@ -29,6 +29,7 @@ from tests.simulation.durability import Durability
 from tests.simulation.faults import Faults
 from tests.simulation.features import QUORUM, Features, Schedule
 from tests.simulation.host_machine import SHIM, HostMachine
+from tests.simulation.invariants import Invariant
 from tests.simulation.persistent_faults import Fault, Mode, Part, PersistentFaults
 from tests.simulation.sites import SimulatedSites
 
@@ -137,7 +138,9 @@ class QuorumCluster:
         for pair in self._features.pairs:
             one, other = (array.disk.volumes[pair].live for array in self._sites.arrays)
             if one != other:
-                self._journal.violated(f"{pair}: the replicas differ although the pair is in sync")
+                self._journal.violated(
+                    Invariant.EQUAL_REPLICAS, f"{pair}: the replicas differ although the pair is in sync"
+                )
 
     async def _recover(self) -> None:
         """Repair all faults, and wait until the group is failover-ready."""
@@ -169,7 +172,7 @@ class QuorumCluster:
         try:
             return await asyncio.wait_for(work, seconds)
         except TimeoutError:
-            self._journal.violated(otherwise)
+            self._journal.violated(Invariant.AVAILABILITY, otherwise)
             raise
 
     def _find_machine(self, node: Node) -> HostMachine:
@@ -322,7 +325,10 @@ class QuorumCluster:
         before = len(self._history.acquisitions), owner.io_errors
         yield
         if (len(self._history.acquisitions), owner.io_errors) != before:
-            self._journal.violated(f"the service on {owner.name} has restarted or had an I/O error at a healthy site")
+            self._journal.violated(
+                Invariant.UNDISTURBED_OWNER,
+                f"the service on {owner.name} has restarted or had an I/O error at a healthy site",
+            )
         self._journal.outcomes["owner undisturbed"] += 1
 
 

@@ -9,6 +9,7 @@ from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from tests.simulation.arrays import LUNS
 from tests.simulation.clients import RELEASE, RESERVE
 from tests.simulation.features import QUORUM
+from tests.simulation.invariants import Invariant
 from tests.simulation.journal import Journal
 from tests.simulation.multipath import MultipathHost
 
@@ -27,7 +28,7 @@ async def win_quorum(node: MultipathHost, rival: MultipathHost, journal: Journal
     challenge = asyncio.create_task(_send(rival, RESERVE))
     await asyncio.wait([challenge], timeout=_RETRY_SECONDS)  # the rival may be dead
     if challenge.done() and challenge.result():
-        journal.violated(f"{rival.name} reserved the quorum disk while {node.name} owned it")
+        journal.violated(Invariant.ONE_OWNER, f"{rival.name} reserved the quorum disk while {node.name} owned it")
     challenge.cancel()
 
 

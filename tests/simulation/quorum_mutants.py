@@ -1,9 +1,14 @@
 """Mutants of the automatic failover of a quorum disk. Each omits one safeguard, and the simulator must catch it."""
 
 import target.replication.control.quorum_owner
+from storage_model.volume import MediumFailure
+from target.replication.data_path.p_vol import PrimaryVolume
 from target.replication.replica import quorum_state
 from target.replication.replica.replica import Replica
-from tests.simulation.active_active_mutants import ACTIVE_ACTIVE_MUTANTS, Method, Patch
+from target.replication.witness.registers import WitnessRegisters
+from tests.simulation.active_active_mutants import named_without_asking
+from tests.simulation.invariants import Invariant
+from tests.simulation.mutant import Method, Mutant, Search
 
 
 def _not_confirmed(original: Method) -> Method:
@@ -13,9 +18,31 @@ def _not_confirmed(original: Method) -> Method:
     return skip
 
 
-QUORUM_MUTANTS: dict[str, tuple[Patch, ...]] = {
-    "renewal-answered-locally": ((target.replication.control.quorum_owner, "check_up_to_date", _not_confirmed),),
-    "survivor-does-not-arbitrate": ((quorum_state, "can_arbitrate_alone", lambda original: lambda replica: False),),
-    "both-sites-win": ACTIVE_ACTIVE_MUTANTS["goes-on-without-asking"],
+def _failed_by_link_loss(original: Method) -> Method:
+    async def write(self: PrimaryVolume, *arguments: object, **named: object) -> None:
+        was_connected = self._replica.link.is_up
+        await original(self, *arguments, **named)
+        if was_connected and not self._replica.link.is_up:
+            raise MediumFailure("the write was not mirrored")
+
+    return write
+
+
+QUORUM_MUTANTS = {
+    "in-flight-write-fails-at-link-loss": Mutant(
+        (PrimaryVolume, "_apply", _failed_by_link_loss),
+        caught_by=Search(Invariant.UNDISTURBED_OWNER, lambda run: not run.has_witness),
+    ),
+    "renewal-answered-locally": Mutant(
+        (target.replication.control.quorum_owner, "check_up_to_date", _not_confirmed),
+        caught_by=Search(Invariant.ONE_OWNER, lambda run: run.has_witness),
+    ),
+    "survivor-does-not-arbitrate": Mutant(
+        (quorum_state, "can_arbitrate_alone", lambda original: lambda replica: False),
+        caught_by=Search(Invariant.AVAILABILITY),
+    ),
+    "both-sites-win": Mutant(
+        (WitnessRegisters, "set_if_absent", named_without_asking),
+        caught_by=Search(Invariant.ONE_OWNER, lambda run: run.has_witness),
+    ),
 }
-"""Patches by mutant name: (owner, attribute, function that turns the original into the faulty version)."""

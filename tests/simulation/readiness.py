@@ -8,6 +8,7 @@ from storage_model.standards.scsi_sense import SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.simulation.arrays import LUNS, SimulatedArray
 from tests.simulation.clients import TEST_UNIT_READY, Client
+from tests.simulation.invariants import Invariant
 from tests.simulation.journal import Journal
 
 _SECONDS = 8.0
@@ -40,4 +41,6 @@ class Readiness:
         if answer.status != ScsiStatus.GOOD:
             self._journal.outcomes["not ready"] += 1
         elif before is not None and self.standing(pair, serial) == before:
-            self._journal.violated(f"{pair}: array {serial} passes TEST UNIT READY but fails reads with NOT READY")
+            self._journal.violated(
+                Invariant.READINESS, f"{pair}: array {serial} passes TEST UNIT READY but fails reads with NOT READY"
+            )

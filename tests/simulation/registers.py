@@ -11,6 +11,7 @@ from enum import Enum
 
 from storage_model.pair.record import PairEpoch
 from storage_model.pair.states import PairState, Side
+from tests.simulation.invariants import Invariant
 from tests.simulation.journal import Journal
 
 NAMED_SECONDS = 30.0
@@ -318,7 +319,8 @@ class Registers:
             self.checked += 1
             if value not in read.seen and not read.anything:
                 self._journal.violated(
-                    f"{read.pair}: block {read.lba} at array {read.serial} read {value}, allowed: {sorted(read.seen)}"
+                    Invariant.NO_LOST_WRITE,
+                    f"{read.pair}: block {read.lba} at array {read.serial} read {value}, allowed: {sorted(read.seen)}",
                 )
 
     # ----------------------------------------------------------------------------------------------- pair state changes
@@ -428,9 +430,14 @@ class Registers:
             written = {serial for serial in (p_vol, s_vol) if self._acknowledged[pair, serial]}
             allowed = named | (written if len(written) == 1 else set() if written else {p_vol, s_vol})
         if chosen not in allowed and pair in self._split_brain_pairs:
-            self._journal.violated(f"{pair}: epoch {value.epoch} ends a split brain without a named resync source")
+            self._journal.violated(
+                Invariant.RESYNC_SOURCE, f"{pair}: epoch {value.epoch} ends a split brain without a named resync source"
+            )
         elif chosen not in allowed:
-            self._journal.violated(f"{pair}: epoch {value.epoch} discards writes that were acknowledged at {p_vol}")
+            self._journal.violated(
+                Invariant.RESYNC_SOURCE,
+                f"{pair}: epoch {value.epoch} discards writes that were acknowledged at {p_vol}",
+            )
         register = self._side[pair, chosen]
         if not before.superseded and not self._acknowledged[pair, p_vol] and not self._acknowledged[pair, s_vol]:
             register.unite(self._side[pair, p_vol if chosen == s_vol else s_vol])

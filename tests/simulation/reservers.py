@@ -16,6 +16,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from tests.simulation.arrays import LUNS
 from tests.simulation.clients import Client, reserve_in_cdb, reserve_out_cdb
 from tests.simulation.features import Fencing
+from tests.simulation.invariants import Invariant
 from tests.simulation.journal import Journal
 from tests.simulation.tables import Answer, Tables
 
@@ -172,7 +173,9 @@ class Reserver:
             except SessionError:
                 pass
             await asyncio.sleep(0.5)
-        self._journal.violated(f"{self._fencing.pair}: REGISTER or CLEAR still fails after all faults were repaired")
+        self._journal.violated(
+            Invariant.RECOVERY, f"{self._fencing.pair}: REGISTER or CLEAR still fails after all faults were repaired"
+        )
 
 
 def _answer(outcome: ScsiOutcome) -> Answer:

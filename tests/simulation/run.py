@@ -17,6 +17,7 @@ import target.iscsi.transport
 from storage_model.volume import VolumeError
 from target.runtime import background_tasks
 from tests.simulation.event_loop import PROCESS, Stuck
+from tests.simulation.invariants import Invariant
 from tests.simulation.sites import Environment
 
 
@@ -26,6 +27,8 @@ class Result:
 
     seed: int
     violations: list[str]
+    violated_invariant: Invariant | None
+    """None if the run has passed, or if an exception or a deadlock has ended it."""
     events: int
     virtual_seconds: float
     checked: int
@@ -42,6 +45,7 @@ def summarize_run(sites: Environment, seed: int, checked: tuple[int, int], *, di
     return Result(
         seed,
         journal.violations,
+        journal.violated_invariant,
         sites.loop.handled,
         sites.loop.time(),
         *checked,
@@ -61,7 +65,7 @@ def run_until_violation(sites: Environment, scenario: Coroutine[None, None, None
         error = context.get("exception")
         task = context.get("future") or context.get("task")
         where = getattr(task.get_coro(), "__qualname__", "?") if isinstance(task, asyncio.Task) else ""
-        journal.violated(f"unhandled exception: {context['message']}: {where} {error!r}")
+        journal.failed(f"unhandled exception: {context['message']}: {where} {error!r}")
 
     loop.set_exception_handler(on_unhandled)
     main = loop.create_task(scenario)
@@ -71,10 +75,10 @@ def run_until_violation(sites: Environment, scenario: Coroutine[None, None, None
     except asyncio.CancelledError:
         assert journal.violations
     except Stuck as stuck:
-        journal.violated(str(stuck))
+        journal.failed(str(stuck))
     except Exception as error:  # as a violation, it is reported with its seed and journal
         where = traceback.extract_tb(error.__traceback__)[-1]
-        journal.violated(f"the run raised {error!r} at {where.filename}:{where.lineno}")
+        journal.failed(f"the run raised {error!r} at {where.filename}:{where.lineno}")
     finally:
         _close(sites)
 
@@ -114,7 +118,7 @@ class _LogToJournal(logging.Handler):
             record.pathname == background_tasks.__file__ and not self._is_storage_fault(name, record)
         ):
             cause = repr(record.exc_info[1]) if record.exc_info else "a background task has failed"
-            self._journal.violated(f"{name} logged an exception: {record.getMessage()} ({cause})")
+            self._journal.failed(f"{name} logged an exception: {record.getMessage()} ({cause})")
 
     def _is_storage_fault(self, name: str, record: logging.LogRecord) -> bool:
         """Return True if ``record`` reports a disk error at an array whose storage has had a fault."""

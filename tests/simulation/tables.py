@@ -17,6 +17,7 @@ from storage_model.reservations.persistent import PersistentReservation, Reserva
 from storage_model.reservations.replicated import ReservationRecord, ReservationUpdate, target_port_offset
 from storage_model.reservations.request import PrOutRequest
 from storage_model.standards.scsi_cdb import PrOutAction
+from tests.simulation.invariants import Invariant
 from tests.simulation.journal import Journal
 
 
@@ -140,11 +141,14 @@ class Tables:
             self._journal.note(serial, pair, "has reservations", *entry.version, entry.state)
         self._doubt(pair, before, record)
         if entry.version < before.committed.version and self._alone[pair] != serial:
-            self._journal.violated(f"{pair}: array {serial} rolled back to reservation update {entry.version}")
+            self._journal.violated(
+                Invariant.RESERVATION_STATE, f"{pair}: array {serial} rolled back to reservation update {entry.version}"
+            )
         known = self._entries.setdefault((pair, entry.version), entry)
         if known != entry:
             self._journal.violated(
-                f"{pair}: update {entry.version} has two values: at array {serial} {entry.state}, before {known.state}"
+                Invariant.RESERVATION_STATE,
+                f"{pair}: update {entry.version} has two values: at array {serial} {entry.state}, before {known.state}",
             )
         if entry.version > self._latest(pair).version:
             if self._alone[pair] != serial or self._voted(pair, serial, entry):
@@ -176,13 +180,16 @@ class Tables:
             self._cut_off[pair] = self._other(serial)
             if not self._writes_alone(pair, serial):
                 self._journal.violated(
-                    f"{pair}: array {serial} committed reservation update {entry.version} without the peer's vote"
+                    Invariant.RESERVATION_STATE,
+                    f"{pair}: array {serial} committed reservation update {entry.version} without the peer's vote",
                 )
         before = last.state
         made = [(order, order.change(before)) for order in self._requests[pair]]
         reasons = [(order, change) for order, change in made if change and change.state == entry.state]
         if not reasons:
-            self._journal.violated(f"{pair}: no PR OUT request explains update {entry.version}: {entry.state}")
+            self._journal.violated(
+                Invariant.RESERVATION_STATE, f"{pair}: no PR OUT request explains update {entry.version}: {entry.state}"
+            )
         for order, change in reasons:
             order.made.append(entry)
             order.victims = change.preempted
@@ -202,7 +209,10 @@ class Tables:
             self._continue_from(pair, value.p_serial)
         if value.state is PairState.SMPL and self._latest(pair) != ReservationUpdate():
             if self._latest(pair).state.registrations:
-                self._journal.violated(f"{pair}: epoch {value.epoch} deletes the pair while hosts are registered")
+                self._journal.violated(
+                    Invariant.RESERVATION_STATE,
+                    f"{pair}: epoch {value.epoch} deletes the pair while hosts are registered",
+                )
             self._history[pair].append(_Moment(self._journal.clock(), ReservationUpdate()))
 
     def _continue_from(self, pair: str, survivor: str) -> None:
@@ -247,16 +257,22 @@ class Tables:
             if order in self._requests[order.pair]:
                 self._requests[order.pair].remove(order)
             if order.sole is not None:
-                self._journal.violated(f"{subject} ended with {answer.value}, but caused update {order.sole.version}")
+                self._journal.violated(
+                    Invariant.RESERVATION_STATE,
+                    f"{subject} ended with {answer.value}, but caused update {order.sole.version}",
+                )
         changes = [(state, order.change(state)) for state in self._during(order.pair, order.begin)]
         if answer is Answer.CONFLICT and all(change is not None for _, change in changes):
-            self._journal.violated(f"{subject} got RESERVATION CONFLICT, but no concurrent state conflicts with it")
+            self._journal.violated(
+                Invariant.RESERVATION_STATE,
+                f"{subject} got RESERVATION CONFLICT, but no concurrent state conflicts with it",
+            )
         if answer is not Answer.GOOD:
             return
         if order in self._requests[order.pair]:
             self._requests[order.pair].remove(order)
         if not order.made and not any(change is not None and change.state is state for state, change in changes):
-            self._journal.violated(f"{subject} returned GOOD but caused no update")
+            self._journal.violated(Invariant.RESERVATION_STATE, f"{subject} returned GOOD but caused no update")
         self._check_at_both(order, subject)
         if order.order.service_action is PrOutAction.PREEMPT_AND_ABORT and order.sole is not None:
             self._fence(order, order.sole)
@@ -271,7 +287,9 @@ class Tables:
                 and at < order.sole.version
                 and self._latest(order.pair).version >= order.sole.version
             ):
-                self._journal.violated(f"{words} returned GOOD, but array {serial} is still at update {at}")
+                self._journal.violated(
+                    Invariant.RESERVATION_STATE, f"{words} returned GOOD, but array {serial} is still at update {at}"
+                )
 
     def _fence(self, order: PendingRequest, entry: ReservationUpdate) -> None:
         history = self._history[order.pair]
@@ -290,7 +308,10 @@ class Tables:
         states = self._during(pair, begin)
         expected = [(state.generation, [made.key for made in state.registrations.values()]) for state in states]
         if not any(sorted(keys) == sorted(each) and (generation == g or not keys) for g, each in expected):
-            self._journal.violated(f"{pair}: READ KEYS returned {generation}: {keys}, expected one of: {expected}")
+            self._journal.violated(
+                Invariant.RESERVATION_STATE,
+                f"{pair}: READ KEYS returned {generation}: {keys}, expected one of: {expected}",
+            )
 
     def read_reservation(self, pair: str, serial: str, begin: float, held: tuple[int, int] | None) -> None:
         """Check a READ RESERVATION result, (key, type) or None, against the states since ``begin``."""
@@ -302,7 +323,9 @@ class Tables:
             None if (kind := state.reservation_type) is None else (state.holder_key, int(kind)) for state in states
         ]
         if held not in expected:
-            self._journal.violated(f"{pair}: READ RESERVATION returned {held}, expected one of: {expected}")
+            self._journal.violated(
+                Invariant.RESERVATION_STATE, f"{pair}: READ RESERVATION returned {held}, expected one of: {expected}"
+            )
 
     # ---------------------------------------------------------------------------------------------------- access checks
 
@@ -318,7 +341,9 @@ class Tables:
         if not any(_keeps_out(state, nexus, writes=writes) is not good for state in states):
             what = "writes" if writes else "reads"
             how = "GOOD, but is excluded" if good else "RESERVATION CONFLICT, but nothing excludes it"
-            self._journal.violated(f"{pair}: {nexus.initiator_name} {what} with {how} by {states[-1]}")
+            self._journal.violated(
+                Invariant.RESERVATION_STATE, f"{pair}: {nexus.initiator_name} {what} with {how} by {states[-1]}"
+            )
 
     def begin_write(self, value: int, nexus: ITNexus) -> None:
         """Record which nexus sends write number ``value``."""
@@ -341,8 +366,9 @@ class Tables:
             since = self._history[pair][fence.first :]
             if all(_keeps_out(moment.entry.state, fence.nexus, writes=True) for moment in since):
                 self._journal.violated(
+                    Invariant.FENCING,
                     f"{pair}: write {value} of {fence.nexus.initiator_name} reached array {serial}, although"
-                    f" PREEMPT AND ABORT returned GOOD {self._journal.clock() - fence.good:.3f} s ago"
+                    f" PREEMPT AND ABORT returned GOOD {self._journal.clock() - fence.good:.3f} s ago",
                 )
 
     # ----------------------------------------------------------------------------------------------- at the end
@@ -352,7 +378,10 @@ class Tables:
         for pair in self._history:
             one, other = (self._records[pair, serial] for serial in self._serials)
             if one != other or one.prepared is not None or one.committed != self._latest(pair):
-                self._journal.violated(f"{pair}: reservations did not converge after all repairs: {one} and {other}")
+                self._journal.violated(
+                    Invariant.RESERVATION_STATE,
+                    f"{pair}: reservations did not converge after all repairs: {one} and {other}",
+                )
 
 
 def _keeps_out(state: PersistentReservation, nexus: ITNexus, *, writes: bool) -> bool:

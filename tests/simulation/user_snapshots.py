@@ -17,6 +17,7 @@ from target.array.snapshots.operations import create_snapshot, delete_snapshot
 from tests.simulation.arrays import SimulatedArray
 from tests.simulation.disks import list_numbers
 from tests.simulation.features import DATA
+from tests.simulation.invariants import Invariant
 from tests.simulation.recovery import read_image
 from tests.simulation.sites import SimulatedSites
 
@@ -64,7 +65,9 @@ class UserSnapshots:
                 self._sites.images.check_snapshot(array, contents)
             for volume, values in contents.items():
                 if self._contents.setdefault((name, volume), values) != values:
-                    self._sites.journal.violated(f"{name} of {volume} at {array.name} has changed")
+                    self._sites.journal.violated(
+                        Invariant.STABLE_SNAPSHOTS, f"{name} of {volume} at {array.name} has changed"
+                    )
 
     def _read(self, array: SimulatedArray, record: SnapshotRecord) -> tuple[int, ...]:
         data = array.disk.volumes[record.volume].sample(self._random)
@@ -72,5 +75,7 @@ class UserSnapshots:
             return list_numbers(read_image(array, record.volume, record.number, data, self._random))
         except VolumeError as error:
             if not array.storage_fault_count:
-                self._sites.journal.violated(f"{record.name} of {record.volume} at {array.name} is lost: {error}")
+                self._sites.journal.violated(
+                    Invariant.STABLE_SNAPSHOTS, f"{record.name} of {record.volume} at {array.name} is lost: {error}"
+                )
             return ()

@@ -8,13 +8,13 @@ Usage: ``python -m tests.chaos.pairs.bad_array serve VARIANT ARRAY_ARGUMENT...``
 import itertools
 import sys
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any
 
 from target.cli.main import main
 from target.volumes.file_volume import FileVolume
-from tests.simulation.active_active_mutants import Patch
-from tests.simulation.mutants import MUTANTS as SIMULATED
-from tests.simulation.quorum_mutants import QUORUM_MUTANTS
+from tests.simulation.mutants import apply_mutant
+from tests.support.mutation import mutated
 
 _EVERY = 50
 
@@ -31,14 +31,17 @@ def _one_in_fifty_lost(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 _FROM_THE_SIMULATOR = ("suspended-writes-unmarked", "swap-discards", "resync-succeeds-in-pair", "good-before-vote")
-VARIANTS: dict[str, tuple[Patch, ...]] = {
-    "loses-writes": ((FileVolume, "write", _one_in_fifty_lost),),
-    **{name: SIMULATED[name] for name in _FROM_THE_SIMULATOR},
-}
-"""Patches by mutant name. Each is (owner, attribute, function that turns the original into the faulty version)."""
+VARIANTS = ("loses-writes", *_FROM_THE_SIMULATOR)
+"""The mutants for active/passive pairs."""
+
+
+def _apply_variant(name: str) -> AbstractContextManager[None]:
+    if name == "loses-writes":
+        return mutated(FileVolume, "write", _one_in_fifty_lost(FileVolume.write))
+    return apply_mutant(name)
 
 
 if __name__ == "__main__":
-    for owner, attribute, wrong in (VARIANTS | QUORUM_MUTANTS)[sys.argv[2]]:
-        setattr(owner, attribute, wrong(getattr(owner, attribute)))
-    sys.exit(main([sys.argv[1], *sys.argv[3:]]))
+    with _apply_variant(sys.argv[2]):
+        status = main([sys.argv[1], *sys.argv[3:]])
+    sys.exit(status)

@@ -65,7 +65,7 @@ class Races:
         self._faults = faults
         self._random = Random(seed)
         self._outages: defaultdict[Fault, list[float]] = defaultdict(list)
-        self._history = ClusterHistory(journal.violated)
+        self._history = ClusterHistory(lambda invariant, text: journal.violated(text))
         self._cluster = ChaosCluster(
             self._history, Random(seed), journal.note, journal.counts, (_DATA_LUN,), block_bytes=512, pause=0.2
         )

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
 from tests.chaos.active_active.history import Operation, around, first_impossible
+from tests.simulation.invariants import Invariant
 
 
 class Success(NamedTuple):
@@ -31,9 +32,9 @@ class _Tenure(NamedTuple):
 
 
 class ClusterHistory:
-    """The results of all nodes. ``violated`` is called with the description of each violation."""
+    """The results of all nodes. ``violated`` is called with the invariant and the description of each violation."""
 
-    def __init__(self, violated: Callable[[str], None]) -> None:
+    def __init__(self, violated: Callable[[Invariant, str], None]) -> None:
         self.values = itertools.count(1)
         """The source of block values and reservation keys that have never been used."""
         self.blocks: defaultdict[tuple[int, int], list[Operation]] = defaultdict(list)
@@ -55,8 +56,9 @@ class ClusterHistory:
                 break  # the previous renewal has checked the remaining ones
             if other.node != reserve.node and tenure.first.ended < other.began and other.ended < reserve.began:
                 self._violated(
+                    Invariant.ONE_OWNER,
                     f"two owners: {other.node} got GOOD from the quorum disk at {other.ended:.3f}, but {reserve.node}"
-                    f" owned it from {tenure.first.ended:.3f} to {reserve.began:.3f}"
+                    f" owned it from {tenure.first.ended:.3f} to {reserve.began:.3f}",
                 )
 
         self._tenures[reserve.node] = _Tenure(tenure.first, reserve)
@@ -73,11 +75,17 @@ class ClusterHistory:
         """Check that no node has fenced the writer between its ``acquisition`` and ``write``."""
         for later in self.acquisitions:
             if acquisition.ended < later.began and later.ended < write.began:
-                self._violated(f"two writers: {write.node} wrote at {write.began:.3f}, but {later.node} had fenced it")
+                self._violated(
+                    Invariant.FENCING,
+                    f"two writers: {write.node} wrote at {write.began:.3f}, but {later.node} had fenced it",
+                )
 
     def check_blocks(self) -> None:
         """Check that the history of each block is linearizable."""
         for (lun, lba), operations in self.blocks.items():
             if impossible := first_impossible(operations):
                 lines = "\n    ".join(map(str, around(operations, impossible)))
-                self._violated(f"lost write or stale read: LUN {lun}, block {lba}: {impossible}, after:\n    {lines}")
+                self._violated(
+                    Invariant.LINEARIZABILITY,
+                    f"lost write or stale read: LUN {lun}, block {lba}: {impossible}, after:\n    {lines}",
+                )

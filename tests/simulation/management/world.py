@@ -129,7 +129,7 @@ class Site:
                 await self._should_stop.wait()
         except Exception as error:
             if process.alive:  # a kill closes the coroutine, which its cleanup does not expect
-                self._world.journal.violated(f"the array of {self.name} has ended: {error!r}")
+                self._world.journal.failed(f"the array of {self.name} has ended: {error!r}")
 
     async def stop(self) -> None:
         """Shut the array down, if it runs."""

@@ -13,6 +13,7 @@ from target.runtime import eager
 from target.runtime.background_tasks import gather_all
 from target.snapshots.array_snapshots import ArraySnapshots
 from tests.simulation.event_loop import Process
+from tests.simulation.invariants import Invariant
 from tests.simulation.sites import Environment
 from tests.support.fake_disk import FakeDisk
 from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
@@ -130,6 +131,6 @@ class Server(ABC):
         chains = {each: self.snapshots.get_snapshots(each.volume) for each in records}
         return {each.volume: summarize(await chains[each].read(each.number, 0, each.size_bytes)) for each in records}
 
-    def require(self, condition: object, violation: str) -> None:
+    def require(self, invariant: Invariant, condition: object, violation: str) -> None:
         if not condition:
-            self.journal.violated(f"{self.name}: {violation}")
+            self.journal.violated(invariant, f"{self.name}: {violation}")

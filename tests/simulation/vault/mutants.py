@@ -13,7 +13,8 @@ from target.catalog.retention import Retention
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.change_tracker import ChangeTracker
-from tests.simulation.active_active_mutants import Method, Patch
+from tests.simulation.invariants import Invariant
+from tests.simulation.mutant import Method, Mutant, Search
 
 
 def _omitted(original: Method) -> Method:
@@ -86,19 +87,65 @@ def _newest_retained(original: Method) -> Method:
     return lambda self, *arguments: original(Retention(self.count_most(1)), *arguments)
 
 
-BACKUP_MUTANTS: dict[str, tuple[Patch, ...]] = {
-    "backup-of-live-volumes": ((SalvagedSnapshotImage, "_read_range", _live_volume),),
-    "release-ignores-older-snapshots": ((SnapshotChain, "_find_unpreserved", _older_snapshots_ignored),),
-    "fast-path-untracked": ((ChangeTracker, "record_writes", _omitted),),
-    "restore-keeps-tracker": ((ArraySnapshots, "open_for_restore", lambda original: ArraySnapshots.get_snapshots),),
-    "failed-transfer-clears-changes": ((ChangeTracker, "checkpoint", _earlier_changes_cleared),),
-    "restart-loses-one-region": ((ChangeTracker, "save", _one_region_lost),),
-    "overwritten-regions-ignored": ((receiver, "Base", _nothing_overwritten),),
-    "late-request-accepted": ((VaultBackup, "has_transfer", _any_transfer),),
-    "point-not-flushed": ((Packs, "_sync", _not_synced),),
-    "deletion-ignores-next-point": ((Archive, "_list_heirs", _without_heirs),),
-    "deletion-ignores-previous-point": ((Archive, "_free_volume", _without_previous),),
-    "deletion-keeps-data": ((Packs, "free_regions", _nothing_freed),),
-    "later-point-displaces": ((Retention, "select", _newest_retained),),
-    "transfer-snapshot-kept": ((ArraySnapshots, "discard", _omitted),),
+BACKUP_MUTANTS = {
+    "backup-of-live-volumes": Mutant(
+        (SalvagedSnapshotImage, "_read_range", _live_volume),
+        caught_by=Search(Invariant.EXACT_POINTS),
+    ),
+    "release-ignores-older-snapshots": Mutant(
+        (SnapshotChain, "_find_unpreserved", _older_snapshots_ignored),
+        caught_by=Search(Invariant.STABLE_SNAPSHOTS),
+    ),
+    "fast-path-untracked": Mutant(
+        (ChangeTracker, "record_writes", _omitted),
+        caught_by=Search(Invariant.EXACT_POINTS),
+    ),
+    "restore-keeps-tracker": Mutant(
+        (ArraySnapshots, "open_for_restore", lambda original: ArraySnapshots.get_snapshots),
+        caught_by=Search(Invariant.EXACT_POINTS),
+    ),
+    "failed-transfer-clears-changes": Mutant(
+        (ChangeTracker, "checkpoint", _earlier_changes_cleared),
+        caught_by=Search(Invariant.EXACT_POINTS),
+    ),
+    "restart-loses-one-region": Mutant(
+        (ChangeTracker, "save", _one_region_lost),
+        caught_by=Search(Invariant.EXACT_POINTS),
+    ),
+    "overwritten-regions-ignored": Mutant(
+        (receiver, "Base", _nothing_overwritten),
+        caught_by=Search(Invariant.EXACT_POINTS),
+    ),
+    "late-request-accepted": Mutant(
+        (VaultBackup, "has_transfer", _any_transfer),
+        caught_by=Search(Invariant.EXACT_POINTS),
+    ),
+    "point-not-flushed": Mutant(
+        (Packs, "_sync", _not_synced),
+        caught_by=Search(Invariant.STABLE_POINTS),
+    ),
+    "deletion-ignores-next-point": Mutant(
+        (Archive, "_list_heirs", _without_heirs),
+        caught_by=Search(Invariant.STABLE_POINTS),
+    ),
+    "deletion-ignores-previous-point": Mutant(
+        (Archive, "_free_volume", _without_previous),
+        caught_by=Search(Invariant.STABLE_POINTS),
+    ),
+    "deletion-keeps-data": Mutant(
+        (Packs, "free_regions", _nothing_freed),
+        caught_by=Search(Invariant.NO_LEFTOVERS),
+    ),
+    "later-point-displaces": Mutant(
+        (Retention, "select", _newest_retained),
+        caught_by=Search(Invariant.RETENTION),
+    ),
+    "base-never-recorded": Mutant(
+        (ChangeTracker, "on_committed", _omitted),
+        caught_by=Search(Invariant.INCREMENTAL_BACKUPS),
+    ),
+    "transfer-snapshot-kept": Mutant(
+        (ArraySnapshots, "discard", _omitted),
+        caught_by=Search(Invariant.NO_LEFTOVERS),
+    ),
 }

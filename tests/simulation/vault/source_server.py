@@ -16,6 +16,7 @@ from target.backup.data_path.transfer import Upload, download
 from target.backup.model.protocol import LIST, ListRequest, RecoveryPoint, VolumeShape
 from target.snapshots.change_tracker import ChangeTracker, SavedTracker
 from target.snapshots.rollback import SnapshotRollback
+from tests.simulation.invariants import Invariant
 from tests.simulation.sites import Environment
 from tests.simulation.vault.machines import BLOCK_BYTES, GROUP, Disk, Server, State, summarize
 from tests.simulation.vault.vault_server import VaultServer
@@ -221,7 +222,11 @@ class SourceServer(Server):
                 await asyncio.sleep(0.05)
                 continue
             state = self._read_state()
-            self.require(self._expected.get(record.name, state) == state, f"snapshot {record.name} was not restored")
+            self.require(
+                Invariant.STABLE_SNAPSHOTS,
+                self._expected.get(record.name, state) == state,
+                f"snapshot {record.name} was not restored",
+            )
             self.journal.outcomes["restores"] += 1
         self._is_restoring = False
         self._record_state()
@@ -235,9 +240,9 @@ class SourceServer(Server):
                 found = await self.read_snapshot(
                     [each for each in self.snapshots.table.list_records() if each.name == name]
                 )
-            self.require(found == state, f"snapshot {name} has changed, or is lost")
+            self.require(Invariant.STABLE_SNAPSHOTS, found == state, f"snapshot {name} has changed, or is lost")
 
     async def check_end(self) -> None:
         await self.check_snapshots()
         kinds = [each.kind for each in self.snapshots.table.list_records()]
-        self.require(SnapshotKind.TRANSFER not in kinds, "the snapshot of a transfer remains")
+        self.require(Invariant.NO_LEFTOVERS, SnapshotKind.TRANSFER not in kinds, "the snapshot of a transfer remains")

@@ -22,6 +22,7 @@ from target.backup.vault.vault import Vault
 from target.catalog.periods import find_period
 from target.catalog.retention import Retention
 from target.snapshots.side_file import count_regions
+from tests.simulation.invariants import Invariant
 from tests.simulation.sites import Environment
 from tests.simulation.vault.machines import GROUP, Server, State, summarize
 from tests.support.vault_bench import SMALL_NODE_BYTES, count_slots, count_used
@@ -115,9 +116,17 @@ class VaultServer(Server):
     def check_data(self, point: RecoveryPoint, state: State) -> None:
         """Check data that was read from ``point``, or restored from it."""
         self.checked_blocks += sum(map(len, state.values()))
-        self.require(self._contents.setdefault(point.id, state) == state, f"point {point.id} has changed")
+        self.require(
+            Invariant.STABLE_POINTS,
+            self._contents.setdefault(point.id, state) == state,
+            f"point {point.id} has changed",
+        )
         is_real = state in self._candidates[point.id]()
-        self.require(is_real, f"point {point.id} is no state that {point.site} has had since its transfer began")
+        self.require(
+            Invariant.EXACT_POINTS,
+            is_real,
+            f"point {point.id} is no state that {point.site} has had since its transfer began",
+        )
 
     async def check_points(self, newest: int = 0) -> None:
         """Check the ``newest`` points, or all."""
@@ -127,7 +136,11 @@ class VaultServer(Server):
             try:
                 state = {each.name: await self._read_volume(reader, point, each) for each in point.volumes}
             except UserError as error:
-                self.require(point not in self._list_points(), f"point {point.id} cannot be read: {error}")
+                self.require(
+                    Invariant.STABLE_POINTS,
+                    point not in self._list_points(),
+                    f"point {point.id} cannot be read: {error}",
+                )
             else:
                 self.check_data(point, state)
 
@@ -143,18 +156,30 @@ class VaultServer(Server):
         """Check that all points are intact, and include the newest and the first of each of the latest periods."""
         points = {each.id: each for each in self._vault.list_points().get(GROUP, [])}
         for point in points.values():
-            self.require(not point.problem, f"point {point.id} has become invalid: {point.problem}")
+            self.require(
+                Invariant.STABLE_POINTS, not point.problem, f"point {point.id} has become invalid: {point.problem}"
+            )
             self._times[point.id] = point.created_at
         wanted = list(self._times)[-1:]
         for seconds, count in _RETENTION.items():
             periods = {key: find_period(time, seconds) for key, time in self._times.items()}
             wanted += [next(keys) for _, keys in groupby(periods, periods.get)][-count:]
-        self.require(points.keys() >= set(wanted), f"it must keep the points {wanted}, but has {list(points)}")
+        self.require(
+            Invariant.RETENTION,
+            points.keys() >= set(wanted),
+            f"it must keep the points {wanted}, but has {list(points)}",
+        )
 
     async def check_end(self) -> None:
         await self.check_points()
-        self.require(len(self._list_points()) <= 1 + sum(_RETENTION.values()), "expired points remain")
+        self.require(
+            Invariant.RETENTION, len(self._list_points()) <= 1 + sum(_RETENTION.values()), "expired points remain"
+        )
         contents = self.files.contents
         stored = count_slots(contents, ".data"), count_slots(contents, ".map-b", SMALL_NODE_BYTES)
-        self.require(stored == await count_used(self._vault, GROUP), "leaked space")
-        self.require(sum("/points/" in each for each in contents) <= 2 * len(self._list_points()), "leaked manifests")
+        self.require(Invariant.NO_LEFTOVERS, stored == await count_used(self._vault, GROUP), "leaked space")
+        self.require(
+            Invariant.NO_LEFTOVERS,
+            sum("/points/" in each for each in contents) <= 2 * len(self._list_points()),
+            "leaked manifests",
+        )

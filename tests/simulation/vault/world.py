@@ -9,6 +9,7 @@ from storage_model.errors import UserError
 from target.backup.data_path import copier, images
 from target.snapshots import change_tracker
 from target.snapshots.array_snapshots import DELETION_RETRY_SECONDS
+from tests.simulation.invariants import Invariant
 from tests.simulation.run import Result, run_until_violation, summarize_run, surroundings
 from tests.simulation.sites import Environment
 from tests.simulation.vault.machines import BLOCK_BYTES, Server
@@ -105,7 +106,10 @@ class _World(Environment):
                 await asyncio.sleep(_SETTLE_SECONDS)
                 if not source.compared_bytes:
                     return
-        self.journal.violated(f"{source.name}: backups still fail, or compare regions that have not changed")
+        self.journal.violated(
+            Invariant.INCREMENTAL_BACKUPS,
+            f"{source.name}: backups still fail, or compare regions that have not changed",
+        )
 
 
 def run_backup_seed(seed: int, *, verbose: bool = False, digest: bool = False, tail: int = 0) -> Result:
