@@ -1,46 +1,61 @@
 """Deliberate bugs in the control layer, each of which the sweep must catch."""
 
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple
-from unittest.mock import AsyncMock, patch
+from unittest.mock import AsyncMock
 
 from target.management.commands import link, link_address, restore
 from target.management.reconcile import intents
 from target.management.reconcile.reconciler import Reconciler
 from target.volumes import file_volume
+from tests.support.mutation import mutated
 
 
 class Mutant(NamedTuple):
-    """The replacement of an attribute, and a pattern of cells of which at least one catches it.
+    """The replacement of an attribute, and a regular expression for the ``problem`` that it must cause.
 
-    Without ``cells``, a scenario of ``tests.simulation.management.scenarios`` catches it.
+    ``cells`` is a command and a fault, which are tried at each step. Without them, a scenario catches the mutant.
     """
 
     owner: object
     attribute: str
     replacement: object
+    problem: str
     cells: str = ""
+
+    def applied(self) -> AbstractContextManager[None]:
+        return mutated(self.owner, self.attribute, self.replacement)
 
 
 MUTANTS = {
-    "intent-forgotten": Mutant(intents, "_load", lambda reloader: {}, "remove-local/kill-berlin/[6-8]"),
-    "new-file-not-synced": Mutant(
-        file_volume, "persist_new_file", lambda descriptor, path: None, "add-local/power-berlin/[5-7]"
+    "intent-forgotten": Mutant(
+        intents, "_load", lambda reloader: {}, "half done.*intents.json", "remove-local/kill-berlin"
     ),
-    "rekey-not-resumed": Mutant(link, "_is_rotating", lambda context: False, "rekey-link/cut-link/12"),
-    "link-move-not-undone": Mutant(link_address, "_undo", AsyncMock(), "link-address-peer/power-berlin/6"),
-    "swap-after-failover": Mutant(restore, "MAX_OUTAGE_SECONDS", float("inf")),
-    "served-replica-overwritten": Mutant(Reconciler, "_check_overwritable", lambda *arguments: None),
-    "successor-forgotten": Mutant(Reconciler, "_make_successor", lambda *arguments: None, "set-mode/cut-link/9"),
+    "new-file-not-synced": Mutant(
+        file_volume,
+        "persist_new_file",
+        lambda descriptor, path: None,
+        r"half done.*offline\(new\)",
+        "add-local/power-berlin",
+    ),
+    "rekey-not-resumed": Mutant(
+        link, "_is_rotating", lambda context: False, "half done.*next_key_pair", "rekey-link/cut-link"
+    ),
+    "link-move-not-undone": Mutant(
+        link_address, "_undo", AsyncMock(), "half done.*peer.address", "link-address-peer/power-berlin"
+    ),
+    "swap-after-failover": Mutant(
+        restore, "MAX_OUTAGE_SECONDS", float("inf"), "AssertionError.*paris must stay the primary"
+    ),
+    "served-replica-overwritten": Mutant(
+        Reconciler, "_check_overwritable", lambda *arguments: None, "AssertionError.*the replica must be kept"
+    ),
+    "successor-forgotten": Mutant(
+        Reconciler, "_make_successor", lambda *arguments: None, "without a fault: exit status 2", "set-mode/cut-link"
+    ),
 }
 
 
-@contextmanager
-def apply_mutant(name: str | None) -> Iterator[None]:
+def apply_mutant(name: str | None) -> AbstractContextManager[None]:
     """Apply the named mutant for the duration of the block. None applies none."""
-    with ExitStack() as patches:
-        if name is not None:
-            mutant = MUTANTS[name]
-            patches.enter_context(patch.object(mutant.owner, mutant.attribute, mutant.replacement))
-        yield
+    return nullcontext() if name is None else MUTANTS[name].applied()

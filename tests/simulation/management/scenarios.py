@@ -50,7 +50,7 @@ async def restore_does_not_swap_after_a_failover(world: World) -> None:
     await asyncio.sleep(MAX_OUTAGE_SECONDS + SETTLE_SECONDS)
     await _restart(world, "berlin")
     volume = await _describe_log(world, "paris")
-    assert (volume["pair_state"], volume["primary"]) == ("in sync", "paris"), volume
+    assert (volume["pair_state"], volume["primary"]) == ("in sync", "paris"), f"paris must stay the primary: {volume}"
 
 
 async def _lose_source_of_volume_set(world: World) -> None:
@@ -75,7 +75,7 @@ async def volume_set_does_not_overwrite_a_replica_that_serves_again(world: World
     await world.must("volume add log 1M --local", "paris")
     await _restart(world, "berlin")
     health = await world.pairvol("health", "paris")
-    assert "so that is not overwritten" in health.output, health
+    assert "so that is not overwritten" in health.output, f"the replica must be kept: {health}"
     await world.must("volume set log --local --force")
     await asyncio.sleep(SETTLE_SECONDS)
     await _check_local_at_both_sites(world)

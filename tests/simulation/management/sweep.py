@@ -1,6 +1,7 @@
 """The cells of the sweep, their parallel execution, and the verdict on each."""
 
 import multiprocessing
+import re
 import signal
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from dataclasses import dataclass
@@ -41,6 +42,8 @@ class Selection:
     sample: int = 0
     seed: int = 0
     mutant: str | None = None
+    stop_at: str | None = None
+    """A regular expression. The first problem that matches it ends the sweep of its command."""
 
     def list_invocations(self) -> list[Invocation]:
         commands = [pattern.partition("/")[0] for pattern in self.patterns]
@@ -107,6 +110,8 @@ def _sweep_command(job: tuple[Invocation, Selection, str, bool]) -> list[CellRes
                 results.append(judge(name, invocation, undisturbed, lab.run(invocation, fault, step)))
             except CellFailed as error:
                 results.append(CellResult(name, Verdict.FAILED, str(error)))
+            if selection.stop_at is not None and re.search(selection.stop_at, results[-1].problem):
+                break
     return results
 
 

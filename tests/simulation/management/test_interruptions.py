@@ -1,5 +1,7 @@
 """An interrupted command completes or is undone by itself. ``scripts/verify interrupt`` runs all cells."""
 
+import re
+
 import pytest
 
 from scripts.harness.managed_sites import run_module
@@ -60,10 +62,15 @@ async def test_stored_intent_respects_what_an_operator_does_before_the_repair() 
 @pytest.mark.parametrize("name", [name for name, mutant in MUTANTS.items() if not mutant.cells])
 async def test_mutant_is_caught_by_a_scenario(name: str) -> None:
     status, output, errors = await run_module(_SCENARIOS, name)
-    assert (status, errors) == (1, "") and "AssertionError" in output
+    assert (status, errors) == (1, "")
+    assert re.search(MUTANTS[name].problem, output), output
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name, mutant in MUTANTS.items() if mutant.cells])
 def test_mutant_is_caught_by_a_cell(name: str) -> None:
-    assert list_failures(run(Selection((MUTANTS[name].cells,), mutant=name)))
+    mutant = MUTANTS[name]
+
+    results = run(Selection((mutant.cells,), mutant=name, stop_at=mutant.problem))
+
+    assert re.search(mutant.problem, results[-1].problem), list_failures(results)

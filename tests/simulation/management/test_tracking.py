@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from functools import partial
-from unittest.mock import patch
 
 import pytest
 
@@ -16,11 +15,11 @@ from tests.simulation.management.world import World
 
 _MUTANTS = {
     "write-in-flight-untracked": (
-        Mutant(ExtentLock, "list_locked", lambda lock: []),
+        Mutant(ExtentLock, "list_locked", lambda lock: [], "the point is not exact"),
         scenarios.write_in_flight_at_the_snapshot_point_stays_marked,
     ),
     "inherited-base-never-compared": (
-        Mutant(ChangeTracker, "is_comparison_pending", False),
+        Mutant(ChangeTracker, "is_comparison_pending", False, "the point is not exact"),
         scenarios.damage_that_the_former_primary_has_sent_is_corrected_without_a_command,
     ),
 }
@@ -34,11 +33,12 @@ def test_scenario(simulate: Callable[[Scenario], None], scenario: Scenario) -> N
 
 async def _run_with_mutant(name: str, world: World) -> None:
     mutant, scenario = _MUTANTS[name]
-    with patch.object(mutant.owner, mutant.attribute, mutant.replacement):
+    with mutant.applied():
         await scenario(world)
 
 
 @pytest.mark.parametrize("name", _MUTANTS)
 def test_mutant_that_loses_one_region_is_caught(simulate: Callable[[Scenario], None], name: str) -> None:
-    with pytest.raises(CellFailed, match="the point is not exact"):
+    mutant, _ = _MUTANTS[name]
+    with pytest.raises(CellFailed, match=mutant.problem):
         simulate(partial(_run_with_mutant, name))
