@@ -9,6 +9,7 @@ MUTANTS = [
         "if comparison.differing:",
         "if False:",
         "disk-is-wiped/one-site/file/at-once",
+        "NO_LOSS: berlin serves other data",
     ),
     Mutant(
         "restored-data-is-the-same-disk",
@@ -16,6 +17,7 @@ MUTANTS = [
         "return attachment is not None and bool(attachment.find_other(_get_wwid(unit)))",
         "return False",
         "host-overwrites/one-site/file/overlooks",
+        "NO_LOSS: an overlooked host has written",
     ),
     Mutant(
         "takeover-admits-unseen-hosts",
@@ -23,6 +25,7 @@ MUTANTS = [
         "if self._may_miss_hosts(before.committed, old_wwid):",
         "if False:",
         "site-lost-with-unseen-host/active-passive/file/overlooks",
+        "NO_LOSS: an overlooked host has written",
     ),
     Mutant(
         "restarted-primary-serves-at-once",
@@ -30,6 +33,7 @@ MUTANTS = [
         "if is_p_vol and is_replaceable and",
         "if False and",
         "site-lost-and-back/active-passive/file/at-once/killed/link-down",
+        "NO_LOSS: berlin serves other data",
     ),
     Mutant(
         "primary-is-the-source-after-its-power-cut",
@@ -44,6 +48,7 @@ MUTANTS = [
         "if not claims or counter.text is None:",
         "if True:",
         "witness-rolled-back/active-active/file/at-once",
+        "NO_LOSS: paris serves other data",
     ),
     Mutant(
         "rolled-back-machine-continues-the-line",
@@ -51,6 +56,7 @@ MUTANTS = [
         "return mark.line == point.provenance.line and mark.number >= point.provenance.number",
         "return True",
         "machine-rolled-back/one-site/file/late/stopped/link-up",
+        "NO_LOSS: db at berlin is not the best copy",
     ),
     Mutant(
         "young-points-expire",
@@ -58,6 +64,7 @@ MUTANTS = [
         'DEFAULT_RETENTION = "12,all:1d,',
         'DEFAULT_RETENTION = "',
         "host-overwrites/one-site/file/late",
+        "NO_LOSS: db at berlin is not the best copy",
     ),
     Mutant(
         "vault-trusts-modification-times",
@@ -65,6 +72,7 @@ MUTANTS = [
         "if not stat.S_ISREG(os.fstat(descriptor).st_mode):",
         "if os.fstat(descriptor).st_mtime > os.fstat(descriptor).st_ctime:",
         "vault-moved/active-active/file/at-once",
+        "RECOVERS: `backup promote shop` is refused",
     ),
     Mutant(
         "damage-is-not-repaired",
@@ -72,6 +80,7 @@ MUTANTS = [
         "if matching and await self._try(",
         "if False and await self._try(",
         "vault-bad-block/one-site/file/at-once",
+        "RECOVERS: .* at oslo is damaged",
     ),
     Mutant(
         "promotion-forgets-the-group",
@@ -79,6 +88,7 @@ MUTANTS = [
         "shape.settings.without_pair(group)",
         'shape.settings.without_pair("")',
         "all-sites-lost/one-site/file/at-once",
+        "TRUTHFUL: db has left its group",
     ),
     Mutant(
         "host-write-keeps-its-sample",

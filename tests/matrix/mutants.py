@@ -4,6 +4,7 @@ The arrays are processes of their own, so a mutant is an edit of a copy of the s
 """
 
 import asyncio
+import re
 import shutil
 import sys
 import tempfile
@@ -13,16 +14,28 @@ from typing import NamedTuple
 from target.testing.harness.processes import ROOT
 
 _PACKAGES = ("initiator_shim", "scripts", "storage_model", "target", "tests")
+_CRASH = re.compile(r"has a traceback|` crashes: |ENDS: .*(exception:|raised |has ended:|has died)")
+"""The violations that report an exception, in a process or in the simulator."""
 
 
 class Mutant(NamedTuple):
-    """The replacement of ``original``, which occurs once in ``file``, by ``mutated``."""
+    """The replacement of ``original``, which occurs once in ``file``, by ``mutated``.
+
+    ``cell`` must then fail without a crash. Its report must match the regular expression ``violation``, if given.
+    """
 
     name: str
     file: str
     original: str
     mutated: str
     cell: str
+    violation: str = ""
+
+    def is_caught_in(self, report: str) -> bool:
+        """Return True if the runner's ``report`` has the expected violation, and no program has crashed."""
+        if not report.startswith("FAILED") or _CRASH.search(report):
+            return False
+        return re.search(self.violation, report) is not None
 
 
 MUTANTS = [
@@ -103,7 +116,15 @@ async def is_caught(mutant: Mutant, module: str = "tests.matrix") -> bool:
         runner = await asyncio.create_subprocess_exec(
             *command, mutant.cell, cwd=directory, stdout=asyncio.subprocess.PIPE
         )
-        result, detail, *_ = (await runner.communicate())[0].decode().splitlines()
-    has_failed = result.startswith("FAILED")
-    print(f"{'caught' if has_failed else 'MISSED'} {mutant.name} in {mutant.cell}\n{detail}", flush=True)
-    return has_failed
+        output, _ = await runner.communicate()
+
+    report = output.decode()
+    if not mutant.is_caught_in(report):
+        print(
+            f"MISSED {mutant.name}: expected {mutant.violation or 'a violation'} and no crash, but got:\n{report}",
+            flush=True,
+        )
+        return False
+
+    print(f"caught {mutant.name} in {mutant.cell}\n{report.splitlines()[1]}", flush=True)
+    return True

@@ -54,6 +54,15 @@ def test_mutant_matches_the_source(mutant: Mutant) -> None:
     assert (ROOT / mutant.file).read_text().count(mutant.original) == 1
 
 
+def test_mutant_is_caught_only_by_its_violation_and_without_a_crash() -> None:
+    mutant = MUTANTS[0]._replace(violation="NO_LOSS: db has changed")
+    expected = "FAILED cell\n    3 NO_LOSS: db has changed\n"
+
+    assert mutant.is_caught_in(expected)
+    assert not mutant.is_caught_in("FAILED cell\n    5 RECOVERS: berlin is not healthy\n")
+    assert not mutant.is_caught_in(expected + "    1 ENDS: berlin.log has a traceback\n")
+
+
 async def test_sample_has_no_violation(require_root: None, require_tool: Callable[[str], str]) -> None:
     require_tool("bindfs")
     done = await run_to_end([str(ROOT / "scripts" / "verify"), "matrix", "--jobs", "2", *SAMPLE], 600.0)
