@@ -150,6 +150,9 @@ def _run_all_mutants(seconds: float) -> int:
         if outcome.violation is None:
             missed.append(name)
             _print(f"{name}: NOT CAUGHT in {outcome.states:,} states ({mutant.about})")
+        elif not mutant.is_caught_by(outcome.violation):
+            missed.append(name)
+            _print(f"{name}: NOT CAUGHT: the violation is not the expected one: {outcome.violation.invariant}")
         else:
             _print(f"{name}: caught after {outcome.violation.length} steps, {outcome.states:,} states: {mutant.about}")
             _print(f"    {outcome.violation.invariant}")

@@ -170,7 +170,7 @@ def _gate_held_while_forwarding() -> Patches:
 
 
 def _marks_are_not_merged() -> Patches:
-    async def merge(self: DirtyRegions, bits: bytes, *, is_coarse: bool) -> None:
+    async def merge(self: DirtyRegions, bits: bytes, *, is_coarse: bool = False) -> None:
         return
 
     return [(DirtyRegions, "merge", merge)]
@@ -348,38 +348,39 @@ def _force_changes_one_pair() -> Patches:
     return [(requests.Requests, "_make_change", make_change)]
 
 
-async def _does_nothing(*arguments: object) -> None:
+async def _does_nothing(*arguments: object, **named: object) -> None:
     pass
 
 
 ACTIVE_ACTIVE = (
     Mutant("goes-on-without-asking", "an array takes over without winning the tiebreak", SCOPES["active-active-link"],
-            _goes_on_without_asking),
+            _goes_on_without_asking, "S1"),
     Mutant("silence-is-consent", "the P-VOL's array takes over if the witness does not reply",
             SCOPES["active-active-blind"], _silence_is_consent),
     Mutant("silence-is-refusal", "an array self-fences if a witness request times out",
-            SCOPES["active-active-unheard"], _silence_is_refusal),
+            SCOPES["active-active-unheard"], _silence_is_refusal, "S3"),
     Mutant("only-what-is-decided", "the tiebreak uses only the committed arbiter and ignores the prepared one",
             SCOPES["active-active-sight"], _only_what_is_decided),
     Mutant("register-used-again", "the same register is used for every partition", SCOPES["active-active-again"],
-            lambda: [(ActiveActiveArray, "new_register", lambda self: "register")]),
+            lambda: [(ActiveActiveArray, "new_register", lambda self: "register")], "S3"),
     Mutant("old-answer-counts", "a witness reply is used although the arrays have reconnected since the request",
-            SCOPES["active-active-link"], lambda: [(Tiebreak, "_is_unchanged", lambda *_: True)]),
+            SCOPES["active-active-link"], lambda: [(Tiebreak, "_is_unchanged", lambda *_: True)], "S4"),
     Mutant("reserve-is-local", "an active/active RESERVE holds at one array only", SCOPES["active-active-race"],
-            lambda: [(PairControl, "replicates_reserve", False)]),
+            lambda: [(PairControl, "replicates_reserve", False)], "S5"),
     Mutant("renewal-ignored", "a reset releases the quorum volume although its owner has renewed since",
-            SCOPES["active-active-challenge"], _renewal_is_ignored),
-    Mutant("owner-passed-over", "the later RESERVE wins as well", SCOPES["active-active-race"], _owner_is_passed_over),
+            SCOPES["active-active-challenge"], _renewal_is_ignored, "S5"),
+    Mutant("owner-passed-over", "the later RESERVE wins as well", SCOPES["active-active-race"], _owner_is_passed_over,
+            "S5"),
     Mutant("reads-unconfirmed", "a read is served without confirmation from the peer", SCOPES["active-active-write"],
             _reads_unconfirmed),
     Mutant("confirmed-before-read", "the peer confirms a read before the disk read instead of after it",
             SCOPES["active-active-forward"], _confirmed_before_the_read),
     Mutant("forwarded-twice", "BUSY for a forwarded command that was executed", SCOPES["active-active-compare"],
-            _forwarded_twice),
+            _forwarded_twice, "S2"),
     Mutant("written-but-refused", "NOT READY for a command that has written", SCOPES["active-active-compare-a"],
             _written_but_refused),
     Mutant("gate-held", "a forwarded command holds the S-VOL's write gate", SCOPES["active-active-forward"],
-            _gate_held_while_forwarding),
+            _gate_held_while_forwarding, "S4"),
     Mutant("survivors-marks-only", "only the survivor's dirty regions are copied", SCOPES["active-active-crash"],
             _marks_are_not_merged),
     Mutant("power-loss-forgotten", "an array that lost power counts as up to date", SCOPES["active-active-power"],

@@ -25,7 +25,7 @@ from tests.model_check.scope import SCOPES
 from tests.model_check.state import State
 
 
-async def _do_nothing(*arguments: object) -> None:
+async def _do_nothing(*arguments: object, **named: object) -> None:
     pass
 
 

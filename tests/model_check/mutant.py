@@ -1,14 +1,18 @@
 """The type of a mutant: patches that replace product functions in this process for the duration of a search."""
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any
-from unittest.mock import patch
 
 from tests.model_check.scope import Scope
+from tests.model_check.search import Violation
+from tests.support.mutation import mutated
 
 Patches = list[tuple[Any, str, Any]]
+
+_INTERNAL_ERRORS = ("rest: array ", "shim ")
+"""The beginnings of the violations that report an exception in an array or a shim."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,16 +24,18 @@ class Mutant:
     scope: Scope
     patches: Callable[[], Patches]
     invariant: str = ""
-    """The invariant that must catch the mutant, or "" for any."""
+    """The invariant that must catch the mutant, or "" for any. An internal error never catches it."""
+
+    def is_caught_by(self, violation: Violation) -> bool:
+        if violation.invariant.startswith(_INTERNAL_ERRORS):
+            return False
+        violated, _, _ = violation.invariant.partition(":")
+        return self.invariant in ("", violated)
 
     @contextmanager
     def applied(self) -> Iterator[None]:
         """Apply the patches for the duration of the context."""
-        patchers = [patch.object(*where) for where in self.patches()]
-        for patcher in patchers:
-            patcher.start()
-        try:
+        with ExitStack() as undo:
+            for owner, attribute, replacement in self.patches():
+                undo.enter_context(mutated(owner, attribute, replacement))
             yield
-        finally:
-            for patcher in reversed(patchers):
-                patcher.stop()

@@ -52,10 +52,10 @@ _GROUP = SCOPES["group-crash"]
 def _resync_is_a_no_op() -> Patches:
     original = PairControl.request
 
-    async def request(self: PairControl, request: PairRequest) -> int:
+    async def request(self: PairControl, request: PairRequest, precondition: Any = None) -> int:
         if request.verb in (PairVerb.RESYNC, PairVerb.SWAP_RESYNC) and self.replica.state in MIRRORED_STATES:
             return self.replica.record.committed.epoch
-        return await original(self, request)
+        return await original(self, request, precondition)
 
     return [(PairControl, "request", request)]
 
@@ -96,8 +96,8 @@ def _decision_sent_before_durable() -> Patches:
 def _epoch_is_not_checked() -> Patches:
     original = PairControl.request
 
-    async def request(self: PairControl, request: PairRequest) -> int:
-        return await original(self, replace(request, expected_epoch=0))
+    async def request(self: PairControl, request: PairRequest, precondition: Any = None) -> int:
+        return await original(self, replace(request, expected_epoch=0), precondition)
 
     return [(PairControl, "request", request)]
 
@@ -178,7 +178,7 @@ def _suspended_writes_are_not_marked() -> Patches:
 
 
 def _marks_are_not_merged() -> Patches:
-    async def merge(self: DirtyRegions, other: Any, *, is_coarse: bool) -> None:
+    async def merge(self: DirtyRegions, other: Any, *, is_coarse: bool = False) -> None:
         return
 
     return [(DirtyRegions, "merge", merge)]
@@ -252,51 +252,85 @@ async def _nothing_is_saved(replica: Replica, serials: Collection[str], **_: Any
 
 
 _ALL = (
-    Mutant("resync-is-a-no-op", "resync succeeds as a no-op in COPY and PAIR", _RACE, _resync_is_a_no_op),
-    Mutant("good-before-vote", "GOOD is returned before the peer has voted", _RACE, _good_before_the_peers_vote),
-    Mutant("vote-told-early", "the leader sends its vote before it is durable", _RACE, _vote_sent_before_durable),
-    Mutant("decision-told-early", "the voter answers before its vote is durable", _RACE, _decision_sent_before_durable),
+    Mutant("resync-is-a-no-op", "resync succeeds as a no-op in COPY and PAIR", _RACE, _resync_is_a_no_op, "I2"),
+    Mutant("good-before-vote", "GOOD is returned before the peer has voted", _RACE, _good_before_the_peers_vote, "I2"),
+    Mutant("vote-told-early", "the leader sends its vote before it is durable", _RACE, _vote_sent_before_durable, "I1"),
     Mutant(
-        "epoch-unchecked", "a late resync is accepted although the epoch has changed", _RELEASE, _epoch_is_not_checked
+        "decision-told-early",
+        "the voter answers before its vote is durable",
+        _RACE,
+        _decision_sent_before_durable,
+        "I1",
     ),
-    Mutant("promise-forgotten", "a restarted array loses its prepared epoch", _CRASH, _prepared_epoch_is_lost),
-    Mutant("two-votes", "an array votes for a second value while the first is in doubt", _CUT, _two_votes),
-    Mutant("change-never-ends", "a lock is never released, so the next change hangs", _CUT, _change_never_ends),
-    Mutant("reservation-kept", "the loser's reservation is not released", _RACE, _reservation_is_kept),
-    Mutant("reservation-lost", "an older attempt releases the winner's reservation", _AGAIN, _claim_reserves_nothing),
-    Mutant("withdrawal-ignored", "a withdrawn claim can still be committed", _TIMEOUT, _withdrawn_claims_count),
+    Mutant(
+        "epoch-unchecked",
+        "a late resync is accepted although the epoch has changed",
+        _RELEASE,
+        _epoch_is_not_checked,
+        "I3",
+    ),
+    Mutant("promise-forgotten", "a restarted array loses its prepared epoch", _CRASH, _prepared_epoch_is_lost, "I1"),
+    Mutant("two-votes", "an array votes for a second value while the first is in doubt", _CUT, _two_votes, "I1"),
+    Mutant("change-never-ends", "a lock is never released, so the next change hangs", _CUT, _change_never_ends, "rest"),
+    Mutant("reservation-kept", "the loser's reservation is not released", _RACE, _reservation_is_kept, "loser"),
+    Mutant(
+        "reservation-lost",
+        "an older attempt releases the winner's reservation",
+        _AGAIN,
+        _claim_reserves_nothing,
+        "loser",
+    ),
+    Mutant(
+        "withdrawal-ignored", "a withdrawn claim can still be committed", _TIMEOUT, _withdrawn_claims_count, "loser"
+    ),
     Mutant(
         "withdrawal-forgotten", "a restarted array forgets withdrawn claims", _FORGOTTEN, _withdrawals_are_forgotten
     ),
-    Mutant("doubt-grants-writes", "the old owner can write while ownership is in doubt", _CUT, _doubt_grants_writes),
-    Mutant("suspended-writes-unmarked", "suspended writes set no dirty bit", _WRITES, _suspended_writes_are_not_marked),
-    Mutant("marks-not-merged", "a swap drops the old P-VOL's dirty bits", _WRITES, _marks_are_not_merged),
     Mutant(
-        "mirror-skipped", "a write is acknowledged without being mirrored", _WRITES, _acknowledged_without_the_mirror
+        "doubt-grants-writes", "the old owner can write while ownership is in doubt", _CUT, _doubt_grants_writes, "I3"
+    ),
+    Mutant(
+        "suspended-writes-unmarked",
+        "suspended writes set no dirty bit",
+        _WRITES,
+        _suspended_writes_are_not_marked,
+        "I4",
+    ),
+    Mutant("marks-not-merged", "a swap drops the old P-VOL's dirty bits", _WRITES, _marks_are_not_merged, "I4"),
+    Mutant(
+        "mirror-skipped",
+        "a write is acknowledged without being mirrored",
+        _WRITES,
+        _acknowledged_without_the_mirror,
+        "I4",
     ),
     Mutant(
         "suspension-untold",
         "a suspension that becomes durable late is not sent to the peer",
         _SWAP,
         _suspension_is_not_sent,
+        "rest",
     ),
     Mutant(
         "outdated-promoted",
         "a superseded replica is promoted without force",
         _TAKEOVERS,
         _outdated_is_promoted,
+        "I3",
     ),
     Mutant(
         "later-force-wins",
         "after two forced takeovers, both arrays adopt the higher epoch",
         _BOTH_BY_FORCE,
         _later_force_wins,
+        "I10",
     ),
     Mutant(
         "old-login-not-awaited",
         "the owner's new login gets access while commands of the old one are in flight",
         _NEW_LOGIN,
         _old_login_is_not_awaited,
+        "I3",
     ),
     Mutant(
         "swap-doubt-not-durable",
@@ -309,6 +343,7 @@ _ALL = (
         "a takeover promotes a replica that is known to be stale, without force",
         SCOPES["behind"],
         lambda: [(PairRecord, "may_lack_data", lambda self, serial: False)],
+        "I10",
     ),
     Mutant(
         "earlier-state-is-good",
@@ -322,7 +357,9 @@ _ALL = (
         SCOPES["lost-writes"],
         lambda: [(record_changes, "save_lost_writes", _nothing_is_saved)],
     ),
-    Mutant("group-by-halves", "a group commits pair by pair instead of atomically", _GROUP, _committed_pair_by_pair),
+    Mutant(
+        "group-by-halves", "a group commits pair by pair instead of atomically", _GROUP, _committed_pair_by_pair, "I9"
+    ),
     Mutant(
         "failover-by-halves",
         "an active/active group fails over pair by pair",

@@ -12,7 +12,7 @@ from tests.model_check.automaton import Automaton
 from tests.model_check.fingerprint import Fingerprint
 from tests.model_check.mutants import MUTANTS
 from tests.model_check.scope import SCOPES, Budget, Scope
-from tests.model_check.search import Limits, Outcome
+from tests.model_check.search import Limits, Outcome, Violation
 from tests.model_check.stepped_loop import SteppedLoop
 from tests.model_check.workers import run_search
 
@@ -115,15 +115,21 @@ def test_mutant_is_caught(name: str) -> None:
     with mutant.applied():
         outcome = run_search(mutant.scope, Limits(states=60_000, audits=0))
     assert outcome.violation is not None
-    assert outcome.violation.invariant.startswith(mutant.invariant)
+    assert mutant.is_caught_by(outcome.violation), outcome.violation.invariant
     assert mutant.scope in SCOPES.values() and (not mutant.scope.depth or outcome.depth < mutant.scope.depth)
     assert len(outcome.violation.trace) == outcome.violation.length >= 1
 
 
 @pytest.mark.parametrize("name", MUTANTS)
-def test_mutant_patches_attributes_that_exist(name: str) -> None:
+def test_mutant_matches_the_attributes_and_signatures_of_the_product(name: str) -> None:
     with MUTANTS[name].applied():
         pass
+
+
+def test_exception_catches_no_mutant() -> None:
+    for site in "AB":
+        crash = Violation(f"rest: array {site}: handling a frame from the peer raised IndexError()", [], 1)
+        assert [name for name, mutant in MUTANTS.items() if mutant.is_caught_by(crash)] == []
 
 
 def test_trace_shows_events_and_outputs() -> None:
