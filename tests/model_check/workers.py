@@ -43,15 +43,17 @@ def run_search(scope: Scope, limits: Limits, report: Callable[[str], None] = lam
             )
 
     logging.disable(logging.CRITICAL)  # the arrays' link-loss messages would fill the disk
+    thresholds = gc.get_threshold()
+    gc.set_threshold(100_000)  # nearly all allocated objects stay alive
     try:
         return Search(scope, limits, progress).run()
     finally:
+        gc.set_threshold(*thresholds)
         logging.disable(logging.NOTSET)
 
 
 def _work(scope: Scope, limits: Limits, results: "multiprocessing.Queue[Line | Outcome]") -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent terminates its workers
-    gc.set_threshold(100_000)  # nearly all allocated objects stay alive
     results.put(Line(f"{scope.name}: {scope.about}; {scope.bound}"))
     results.put(run_search(scope, limits, lambda text: results.put(Line(text))))
 
