@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from scripts.harness.managed_sites import ManagedSite
 from target.testing.harness.waiting import WaitTimeout, wait_until
+from target.volumes.flush_predictor import MAX_WRITES_PER_COMMIT
 from tests.drills.stores import Store
 from tests.matrix.hosts import GOOD, VOLUME_BYTES, Contents, Host
 from tests.matrix.installation import INTERVAL_SECONDS, Kind, MatrixSetup, Volume
@@ -200,10 +201,15 @@ class Shop(MatrixSetup, ABC):
 
     async def work_without_flush(self) -> None:
         """Write new data to both volumes, and leave it in the caches of the sites."""
-        for volume in self.volumes:
-            outcome = await volume.host.write(self.sites[self.good_site], volume.lun, range(2), "cached", fua=False)
-            assert outcome == GOOD, outcome
-            volume.contents.record(range(2), "cached", is_acknowledged=True)
+        site = self.sites[self.good_site]
+
+        # After each of the first few writes, an array may expect a flush, and start it early.
+        for number in range(MAX_WRITES_PER_COMMIT + 1):
+            label = f"cached {number}"
+            for volume in self.volumes:
+                outcome = await volume.host.write(site, volume.lun, range(2), label, fua=False)
+                assert outcome == GOOD, outcome
+                volume.contents.record(range(2), label, is_acknowledged=True)
 
     def copy_data(self) -> Copy:
         """Return the data that the host expects now."""
