@@ -41,6 +41,7 @@ MUTANTS = [
         "Restart.LOST_POWER if is_lost else",
         "Restart.LOST_POWER if False else",
         "array-restarts/active-passive/file/at-once/power-cut/link-up",
+        "NO_LOSS: berlin serves other data",
     ),
     Mutant(
         "rolled-back-witness-elects-again",
@@ -96,6 +97,7 @@ MUTANTS = [
         "self._candidates -= hit",
         "self._candidates -= hit; self._stored -= hit",
         "harmless-discard-before-power-failure/one-site/file/at-once",
+        "NO_LOSS: health at berlin advises to discard data",
     ),
     Mutant(
         "manual-snapshot-leaves-the-reserve",
@@ -103,6 +105,7 @@ MUTANTS = [
         "if isinstance(error, ReserveReached) and",
         "if False and",
         "harmless-nearly-full-disk/one-site/file/at-once",
+        "RECOVERS: .* snapshot manual at berlin is invalid; no space",
     ),
     Mutant(
         "open-is-not-retried",
@@ -110,6 +113,7 @@ MUTANTS = [
         "if not await self._has_store_to_retry():",
         "if True:",
         "harmless-open-error/one-site/file/at-once",
+        "RECOVERS: .* offline at berlin",
     ),
     Mutant(
         "samples-do-not-identify-a-device",
@@ -117,6 +121,7 @@ MUTANTS = [
         "if samples is SampleMatch.EQUAL or",
         "if False or",
         "harmless-new-host-name/one-site/block-device/at-once",
+        "NO_LOSS: health at berlin advises to discard data",
     ),
     Mutant(
         "advice-never-expires",
@@ -124,6 +129,7 @@ MUTANTS = [
         "if not _DISCARDS_DATA.search(line):",
         "if True:",
         "harmless-late-mount/one-site/file/at-once",
+        "NO_LOSS: .* which health has advised earlier, discards data",
     ),
     Mutant(
         "stale-site-is-told-to-restore",
@@ -131,6 +137,7 @@ MUTANTS = [
         "not status.is_active:  # a restore",
         "False:  # a restore",
         "harmless-link-loss-spans-backup/active-active/file/at-once",
+        "NO_LOSS: health at paris advises to discard data",
     ),
     Mutant(
         "missing-address-is-not-retried",
@@ -138,6 +145,7 @@ MUTANTS = [
         "RETRY_SECONDS = 1.0",
         "RETRY_SECONDS = 1e6",
         "harmless-missing-address/one-site/file/at-once",
+        "RECOVERS: .* cannot listen on its portal",
     ),
     Mutant(
         "pinned-certificates-expire",
@@ -145,6 +153,7 @@ MUTANTS = [
         "if is_pinned:",
         "if False:",
         "harmless-expired-certificates/active-active/file/at-once",
+        "RECOVERS: `site rekey link` fails",
     ),
     Mutant(
         "clean-stop-leaves-no-log",
@@ -152,6 +161,7 @@ MUTANTS = [
         "leave_empty_log(self._file)",
         "pass",
         "harmless-two-pass-copy/one-site/file/at-once",
+        "RECOVERS: .* the state directory is older than the side files",
     ),
     Mutant(
         "retention-trusts-the-clock",
@@ -159,6 +169,7 @@ MUTANTS = [
         "min(abs(new - old), gap.max_seconds)",
         "new - old",
         "harmless-clock-ahead-at-vault/one-site/file/at-once",
+        "NO_LOSS: lost: recovery point",
     ),
     Mutant(
         "schedules-start-together",
@@ -166,5 +177,6 @@ MUTANTS = [
         "number * _STRIDE_SECONDS % DAY_SECONDS",
         "0",
         "harmless-many-schedules/active-active/file/at-once",
+        "ISOLATED: each snapshot starts in one of only",
     ),
 ]

@@ -21,7 +21,7 @@ _CRASH = re.compile(r"has a traceback|` crashes: |ENDS: .*(exception:|raised |ha
 class Mutant(NamedTuple):
     """The replacement of ``original``, which occurs once in ``file``, by ``mutated``.
 
-    ``cell`` must then fail without a crash. Its report must match the regular expression ``violation``, if given.
+    ``cell`` must then fail without a crash. Its report must match the regular expression ``violation``.
     """
 
     name: str
@@ -29,7 +29,7 @@ class Mutant(NamedTuple):
     original: str
     mutated: str
     cell: str
-    violation: str = ""
+    violation: str
 
     def is_caught_in(self, report: str) -> bool:
         """Return True if the runner's ``report`` has the expected violation, and no program has crashed."""
@@ -45,6 +45,7 @@ MUTANTS = [
         "each.site == site or each.volume in self.volumes",
         "each.site == site",
         "volume-pair/healthy/local/berlin",
+        "TRUTHFUL: HEALTHY, but the path to db at paris",
     ),
     Mutant(
         "store-is-known-by-its-path",
@@ -52,6 +53,7 @@ MUTANTS = [
         "if found.verdict.is_refused:",
         "if False:",
         "reload/store-foreign/local/berlin",
+        "NO_LOSS: the WWID of db has changed",
     ),
     Mutant(
         "restore-keeps-the-wwid",
@@ -59,6 +61,7 @@ MUTANTS = [
         "prepare, keeps_wwids=keeps_wwids",
         "prepare, keeps_wwids=True",
         "snapshot-restore-newest/host-disconnected/active_active/berlin",
+        "NO_LOSS: the data has changed under a host",
     ),
     Mutant(
         "missing-side-file-is-damaged",
@@ -66,6 +69,7 @@ MUTANTS = [
         "if is_expected or not isinstance(error, FileNotFoundError):",
         "if False:",
         "reload/side-files-missing/active_active/berlin",
+        "NO_LOSS: snapshot hidden of db at berlin is gone",
     ),
     Mutant(
         "loss-needs-no-confirmation",
@@ -73,6 +77,7 @@ MUTANTS = [
         "if losses := self.list_unaccepted(consent):",
         "if False:",
         "host-unmap/host-logged-in/active_active/berlin",
+        "NO_LOSS: a logged-in host has lost its disk",
     ),
     Mutant(
         "command-waits-for-a-hung-disk",
@@ -80,6 +85,7 @@ MUTANTS = [
         "await volume.check_responds()",
         "pass",
         "snapshot-delete-oldest/store-hung/active_active/berlin",
+        "ENDS: `snapshot delete .* does not end",
     ),
     Mutant(
         "event-loop-waits-for-a-disk",
@@ -87,6 +93,7 @@ MUTANTS = [
         "    running = _calls.copy()",
         "    os.path.exists(path)\n    running = _calls.copy()",
         "volume-grow/store-hung/active_active/berlin",
+        "ISOLATED: berlin no longer serves the bystander",
     ),
     Mutant(
         "option-is-ignored",
@@ -94,6 +101,7 @@ MUTANTS = [
         'check_name(request.group, "--group")',
         "request.name",
         "volume-regroup/healthy/active_active/berlin",
+        "TRUTHFUL: success, but no effect",
     ),
     Mutant(
         "sessions-outlive-their-access",
@@ -101,6 +109,7 @@ MUTANTS = [
         "    portal.recheck_access(retained_luns)",
         "",
         "host-remove/host-logged-in/active_active/berlin",
+        "TRUTHFUL: success, but no effect",
     ),
 ]
 
@@ -121,7 +130,7 @@ async def is_caught(mutant: Mutant, module: str = "tests.matrix") -> bool:
     report = output.decode()
     if not mutant.is_caught_in(report):
         print(
-            f"MISSED {mutant.name}: expected {mutant.violation or 'a violation'} and no crash, but got:\n{report}",
+            f"MISSED {mutant.name}: expected {mutant.violation} and no crash, but got:\n{report}",
             flush=True,
         )
         return False
