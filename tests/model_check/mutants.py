@@ -284,7 +284,11 @@ _ALL = (
         "withdrawal-ignored", "a withdrawn claim can still be committed", _TIMEOUT, _withdrawn_claims_count, "loser"
     ),
     Mutant(
-        "withdrawal-forgotten", "a restarted array forgets withdrawn claims", _FORGOTTEN, _withdrawals_are_forgotten
+        "withdrawal-forgotten",
+        "a restarted array forgets withdrawn claims",
+        _FORGOTTEN,
+        _withdrawals_are_forgotten,
+        "loser",
     ),
     Mutant(
         "doubt-grants-writes", "the old owner can write while ownership is in doubt", _CUT, _doubt_grants_writes, "I3"
@@ -337,6 +341,7 @@ _ALL = (
         "a restarted array forgets that a swap is in doubt, and opens the S-VOL",
         _OPEN_S_VOL,
         _swap_doubt_is_not_durable,
+        "I4",
     ),
     Mutant(
         "behind-promoted",
@@ -350,12 +355,14 @@ _ALL = (
         "an array that was restored from a backup is trusted",
         SCOPES["restored"],
         lambda: [(record_changes, "save_quarantined", _nothing_is_saved)],
+        "I4",
     ),
     Mutant(
         "loss-forgotten",
         "a replica whose disk lost writes counts as up to date",
         SCOPES["lost-writes"],
         lambda: [(record_changes, "save_lost_writes", _nothing_is_saved)],
+        "I4",
     ),
     Mutant(
         "group-by-halves", "a group commits pair by pair instead of atomically", _GROUP, _committed_pair_by_pair, "I9"
@@ -365,6 +372,7 @@ _ALL = (
         "an active/active group fails over pair by pair",
         SCOPES["regroup-cut"],
         _committed_pair_by_pair,
+        "I9",
     ),
 )
 MUTANTS = {mutant.name: mutant for mutant in (*_ALL, *ARMING, *STALENESS, *ACTIVE_ACTIVE, *FAILOVER)}

@@ -18,9 +18,9 @@ STALENESS = (
     Mutant("writes-not-relayed", "an S-VOL ignores the peer's writes that the witness shows", SCOPES["stale-log"],
            lambda: [(forced_takeover, "_lacks_writes", lambda *_: False)], "N2"),
     Mutant("old-writes-count", "an entry of writes stays valid after the resync", SCOPES["stale-log"],
-           _epoch_is_ignored),
+           _epoch_is_ignored, "N1"),
     Mutant("resync-counts-as-stale", "an entry covers the epoch of a prepared resync", SCOPES["stale-log"],
-           _resync_counts_as_stale),
+           _resync_counts_as_stale, "N1"),
     Mutant("takeover-not-relayed", "a P-VOL ignores the takeover that the witness shows", SCOPES["takeover-log"],
            lambda: [(forced_takeover, "_is_overruled", lambda *_: False)], "N2"),
 )  # fmt: skip
