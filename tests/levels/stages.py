@@ -8,7 +8,7 @@ from tests.levels.runner import Stage
 # Some tests wait for timeouts, so there are more workers than cores. Each takes 10 s to collect the tests.
 _WORKERS = min(len(os.sched_getaffinity(0)) + 1, 8)
 _QUICK_TESTS = "scripts/test -q --suite quick --ignore tests/test_architecture.py"  # scripts/check runs that file
-_SYSTEM_TESTS = "scripts/test --system -q --durations 10"
+_SYSTEM_TESTS = "scripts/test --system -q --durations 20"
 _GUEST_TESTS = "scripts/test --system -v --no-header -o console_output_style=times"
 _CLUSTER_TESTS = f"{_GUEST_TESTS} --exitfirst --suite failover"
 _SIMULATE = "scripts/verify simulate --seed 0"  # fixed seeds, so that the result is repeatable
@@ -38,14 +38,19 @@ RELEASE = (
     *(stage for stage in CI if stage is not _CLUSTER),
     # CI's fault and the others share one cluster.
     replace(_CLUSTER, command=f"{_CLUSTER_TESTS} --suite faults"),
-    Stage("hosts", f"{_GUEST_TESTS} --suite hosts", after=("readme",)),
-    Stage("upgrade", f"{_SYSTEM_TESTS} --suite upgrade --fork-server", after=("system",)),
-    Stage("libiscsi", f"{_SYSTEM_TESTS} --suite libiscsi", after=("upgrade",)),
-    Stage("package", "scripts/release --trial", after=("system",)),
+    Stage("hosts", f"{_GUEST_TESTS} --suite hosts", after=("pages",)),
+    Stage("upgrade", f"{_SYSTEM_TESTS} --suite upgrade --fork-server", after=("readme",)),
+    # The stage "system" needs both cores, so the others run before or after it.
+    Stage("libiscsi", f"{_SYSTEM_TESTS} --suite libiscsi", after=("system",)),
+    Stage("package", "scripts/release --trial", after=("libiscsi",)),
     Stage("newest", "scripts/verify pythons --newest", after=("package",)),
     Stage("lowest", "scripts/verify lowest", after=("newest",)),
-    # These two run under virtual time, so they can use the processor time that the other stages leave.
-    Stage("models", f"{_SYSTEM_TESTS} --suite models --fork-server", after=("install",), is_low_priority=True),
+    Stage(
+        "models",
+        f"{_SYSTEM_TESTS} --suite models --fork-server --numprocesses 2 --dist worksteal",
+        after=("system",),
+    ),
+    # The simulator has no real timeouts, so it can use the processor time that the other stages leave.
     Stage(
         "seeds",
         f"{_SIMULATE} --seeds 500 && {_SIMULATE} --seeds 200 --backups && {_SIMULATE} --seeds 200 --quorum",
@@ -53,5 +58,5 @@ RELEASE = (
         is_low_priority=True,
     ),
     # Last, because it needs an idle machine.
-    Stage("benchmark", "scripts/bench --check", after=("hosts", "libiscsi", "lowest", "models", "seeds")),
+    Stage("benchmark", "scripts/bench --check", after=("hosts", "upgrade", "lowest", "models", "seeds")),
 )
