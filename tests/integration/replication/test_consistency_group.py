@@ -179,13 +179,14 @@ async def test_s_vols_are_crash_consistent_after_link_loss(tmp_path: Path) -> No
     async with HandWrittenSites(tmp_path, sixteen()) as arrays:
         await create(arrays)
         for turn, seconds in enumerate((0.05, 0.1, 0.2)):
-            asyncio.get_running_loop().call_later(seconds, arrays.cable.cut, CutMode.RESET)
             number = 0
             states = {PairState.PAIR}
             while PairState.PAIR in states or number % PAIRS:
                 block = f"{turn}/{number}".encode().ljust(BLOCK, b"\0")
                 outcome = await arrays.a.write(number % PAIRS, number // PAIRS % 2048, block)
                 assert outcome.status == 0
+                if number == 0:  # only now, so that one write has been mirrored even on a slow machine
+                    asyncio.get_running_loop().call_later(seconds, arrays.cable.cut, CutMode.RESET)
                 if number % PAIRS == PAIRS - 1:
                     reported = [status.state for status in await statuses(arrays.a)]  # queried sequentially
                     assert reported == sorted(reported), "suspension is atomic: no PAIR after a PSUE"
