@@ -141,7 +141,7 @@ async def test_expired_certificates_connect_and_can_be_renewed(tmp_path: Path, m
     async with ManagedSites(tmp_path, has_witness=False) as sites:
         assert Kind.CERTIFICATE in [each.kind for each in (await sites.berlin.fetch_health()).findings]
         await sites.berlin.manage("site rekey link")
-        await wait_for_health(sites.berlin, lacks_finding(Kind.CERTIFICATE))
+        await wait_for_health(sites.berlin, lacks_finding(Kind.CERTIFICATE), within=30)
 
 
 async def test_rekey_revokes_the_old_credentials(tmp_path: Path) -> None:

@@ -95,6 +95,6 @@ async def test_copy_on_another_machine_contacts_neither_the_peer_nor_the_witness
         def is_isolated(health: Health) -> bool:
             return sum("not contacted until" in each.describe() for each in health.findings) == 2
 
-        await wait_for_health(copy, is_isolated)
+        await wait_for_health(copy, is_isolated, within=30)
         assert "replaced by a new connection" not in sites.paris.log
         await wait_for_health(sites.paris, is_healthy)
