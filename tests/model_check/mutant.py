@@ -23,14 +23,14 @@ class Mutant:
     about: str
     scope: Scope
     patches: Callable[[], Patches]
-    invariant: str = ""
-    """The invariant that must catch the mutant, or "" for any. An internal error never catches it."""
+    invariant: str
+    """The invariant that must catch the mutant. An internal error never catches it."""
 
     def is_caught_by(self, violation: Violation) -> bool:
         if violation.invariant.startswith(_INTERNAL_ERRORS):
             return False
         violated, _, _ = violation.invariant.partition(":")
-        return self.invariant in ("", violated)
+        return violated == self.invariant
 
     @contextmanager
     def applied(self) -> Iterator[None]:
