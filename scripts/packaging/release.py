@@ -69,7 +69,8 @@ def _release(*, is_trial: bool) -> None:
         export_commit(ROOT, source := Path(scratch, "source"), is_release=not is_trial)
         packages = _build(source, Path(scratch, "dist"))
         for package in packages:
-            _test(package, Path(scratch, "test"))
+            if package.suffix == ".whl" or not is_trial:  # the wheel was built from the archive, so it covers both
+                _test(package, Path(scratch, "test"))
         (ROOT / "dist").mkdir(exist_ok=True)  # only now, so that it never has a file that failed its tests
         for package in packages:
             shutil.copy(package, ROOT / "dist")

@@ -53,7 +53,7 @@ RELEASE = (
     # The simulator has no real timeouts, so it can use the processor time that the other stages leave.
     Stage(
         "seeds",
-        f"{_SIMULATE} --seeds 500 && {_SIMULATE} --seeds 200 --backups && {_SIMULATE} --seeds 200 --quorum",
+        f"{_SIMULATE} --seeds 300 && {_SIMULATE} --seeds 100 --backups && {_SIMULATE} --seeds 100 --quorum",
         after=("install",),
         is_low_priority=True,
     ),

@@ -28,6 +28,7 @@ class Suite(StrEnum):
     # scripts/verify
     AUTOMATION = auto()
     CEPH = auto()
+    COMMANDS = auto()
     LINUX = auto()
     PACEMAKER = auto()
     SYSTEMD = auto()
@@ -59,6 +60,10 @@ PREFIXES = {
     Suite.PACKAGE: ("tests/integration/scripts/test_wheel.py",),
     Suite.AUTOMATION: ("tests/system/automation/",),
     Suite.CEPH: ("tests/system/ceph/",),
+    Suite.COMMANDS: (
+        "tests/simulation/management/test_contract.py::test_all_commands",
+        "tests/simulation/management/test_interruptions.py::test_no_command_is_left_half_done",
+    ),
     Suite.LINUX: ("tests/system/linux/",),
     Suite.PACEMAKER: ("tests/system/clusters/",),
     Suite.SYSTEMD: ("tests/system/systemd/",),
@@ -70,6 +75,8 @@ PREFIXES = {
 def find_suites(system_test_id: str) -> set[Suite]:
     """Return the suites of a test that is slow, or needs root or other programs."""
     listed = {suite for suite, prefixes in PREFIXES.items() if system_test_id.startswith(prefixes)}
+    if Suite.COMMANDS in listed:
+        listed.remove(Suite.MODELS)  # which has the rest of their folder
     return listed or {Suite.SYSTEM}
 
 

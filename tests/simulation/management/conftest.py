@@ -9,7 +9,7 @@ from tests.simulation.management.catalog_scenarios import Scenario
 from tests.simulation.management.sweep import run_in_lab
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def simulate(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[Scenario], None]]:
     """A function that runs a scenario on a fresh copy of one installation. Raises CellFailed."""
     directory = str(tmp_path_factory.mktemp("lab"))
