@@ -97,6 +97,25 @@ def list_candidates(hosts: Collection[QuorumHost]) -> list[str]:
     return [host.name for host in candidates]
 
 
+class WriteState(StrEnum):
+    """The recent results of one host's writes to a volume at one site."""
+
+    ADMITTED = "admitted"
+    RETRYING = "retrying"
+    """The replica is not the primary, and has rejected them for no longer than a failover can take."""
+    REJECTED = "rejected"
+    """The same, but for longer."""
+    STALLED = "stalled"
+    """The host keeps having writes that are pending for many seconds."""
+
+
+class HostWrites(Message, frozen=True):
+    """The ``state`` of the writes of the initiator ``host``."""
+
+    host: str
+    state: WriteState
+
+
 class UnfinishedPoint(Message, frozen=True):
     """The ``problem`` that keeps the store of a new volume from getting all data of its recovery ``point``."""
 
@@ -145,7 +164,7 @@ class VolumeFacts(Message, frozen=True, omit_defaults=True):
     has_snapshots: bool = False
     """True if an operator's snapshot of the volume is valid at this site."""
     hosts: tuple[str, ...] = ()
-    """For an active/active pair, the logged-in initiators that have identified or used the LU at this site."""
+    """With automatic failover, the logged-in initiators that have identified or used the LU at this site."""
     single_site_hosts: tuple[str, ...] = ()
     """Those ``hosts`` that the connected peer has lacked for longer than a login or a reconnection takes."""
     has_taken_over: bool = False
@@ -172,6 +191,12 @@ class VolumeFacts(Message, frozen=True, omit_defaults=True):
     """True if a power loss may have removed unflushed writes from the replica, and no resync has followed."""
     is_file_deleted: bool = False
     """True if the array serves a file that has no name left, so that its data is lost when the array stops."""
+    writes: tuple[HostWrites, ...] = ()
+    """The hosts that cannot write here. Others appear only if they have a key, or if the peer rejects their writes."""
+
+    def list_writers(self, *states: WriteState) -> list[str]:
+        """Return the hosts whose writes are in one of ``states``."""
+        return [each.host for each in self.writes if each.state in states]
 
 
 class AccessFacts(Message, frozen=True):
@@ -392,7 +417,7 @@ class UnavailableAddress(Message, frozen=True):
 def _hide_hosts_and_paths(volume: VolumeFacts) -> VolumeFacts:
     """Return ``volume`` without its lists of hosts, and without error texts, which can contain paths and addresses."""
     point = volume.unfinished_point and replace(volume.unfinished_point, problem="see pairvol health at the array")
-    volume = replace(volume, hosts=(), single_site_hosts=(), quorum_hosts=(), unfinished_point=point)
+    volume = replace(volume, hosts=(), single_site_hosts=(), quorum_hosts=(), writes=(), unfinished_point=point)
     return replace(volume, cause="", cause_kind=CauseKind.OTHER, growth_problem="", image_problem="")
 
 

@@ -42,6 +42,9 @@ class DemoDisk:
         self._session = session
         self._lun = lun
 
+    async def check_path(self) -> ScsiOutcome:
+        return await self._execute(bytes((OperationCode.TEST_UNIT_READY, 0, 0, 0, 0, 0)))
+
     async def reserve(self) -> ScsiOutcome:
         return await self._execute(bytes((OperationCode.RESERVE_6, 0, 0, 0, 0, 0)))
 

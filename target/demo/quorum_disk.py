@@ -62,6 +62,7 @@ class QuorumDiskScenario:
             else "Each host reserves the replica at its own site. Here it is an ordinary volume, without shims.",
         )
         hosts = [await Host.boot(site, self._network, self._cleanup) for site in self._sites.both]
+        await self._sites.open_second_paths(self._cleanup)
 
         winner = await self._run_first_race(hosts)
         standby = next(host for host in hosts if host is not winner)
@@ -171,6 +172,7 @@ class QuorumDiskScenario:
         # The array has started from a state in which this host is the owner, so do not wait for the resync.
         await self._check_locked_out(host)
 
+        await self._sites.open_second_paths(self._cleanup)
         await self._sites.wait_for_state(DATA, PairState.PAIR)
         await self._check_owner(owner.host, PairState.PAIR, is_detail=True)
         await self._check_defence(owner, host)

@@ -61,12 +61,15 @@ class DemoSite:
         """The portal at which the host logs in."""
         return (self.shim or self.array).portal
 
-    async def open_disk(self, volume: DemoVolume, cleanup: AsyncExitStack) -> DemoDisk:
+    async def open_disk(
+        self, volume: DemoVolume, cleanup: AsyncExitStack, portal: NamedTarget | None = None
+    ) -> DemoDisk:
         """Log the host in with CHAP. Each volume has its own session, so that writes do not delay a RESERVE."""
+        portal = portal or self.portal
         chap = ChapCredentials(self.account.user, Secret(self.account.secret.encode()))
         isid = bytes((0x80, 0, 0, 0, 0, volume.lun))
         session = await IscsiSession.connect(
-            *self.portal.address, self.portal.target_name, self.initiator_name, isid, TIMEOUT_SECONDS, chap=chap
+            *portal.address, portal.target_name, self.initiator_name, isid, TIMEOUT_SECONDS, chap=chap
         )
         cleanup.callback(session.close)
         return DemoDisk(session, volume.lun)
@@ -93,6 +96,12 @@ class Sites:
     @property
     def both(self) -> tuple[DemoSite, DemoSite]:
         return self.berlin, self.paris
+
+    async def open_second_paths(self, cleanup: AsyncExitStack) -> None:
+        """Log each host in at the other site, as multipath software does. Health reports a host without that path."""
+        for site, other in (self.both, self.both[::-1]):
+            disk = await site.open_disk(DATA, cleanup, other.array.portal)
+            await disk.check_path()
 
     async def wait_for_state(self, volume: DemoVolume, state: PairState, *, is_detail: bool = False) -> PairStatus:
         """Wait until the running arrays agree that ``volume`` is in ``state``, print it, and return one's status.

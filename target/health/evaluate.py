@@ -14,7 +14,7 @@ from target.api.health_report import QUORUM_DISK, Finding, Health, Kind, Level, 
 from target.api.progress import format_time_left
 from target.api.site_facts import Service, SiteFacts
 from target.health.findings.clusters import assess_clusters
-from target.health.findings.hosts import check_hosts
+from target.health.findings.hosts import check_hosts, check_writes
 from target.health.findings.pairs import check_pair, check_protection
 from target.health.findings.schedules import (
     check_missing_backups,
@@ -137,7 +137,7 @@ def _peer_only_views(peer: SiteFacts | None) -> list[VolumeView]:
 
 
 def _check_volume(view: VolumeView) -> Iterator[Finding]:
-    for check in (check_service, check_disks, check_pair, check_protection, check_dropped_image):
+    for check in (check_service, check_disks, check_writes, check_pair, check_protection, check_dropped_image):
         yield from check(view)
 
 

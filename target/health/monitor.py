@@ -21,13 +21,14 @@ from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from storage_model.errors import list_names
 from storage_model.nexus import normalise_name
 from storage_model.pair.protection import Protection
 from storage_model.pair.record import Restart
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole, PairState
 from storage_model.process.version import VERSION
-from storage_model.protocol.hello_frames import VERSIONS
+from storage_model.protocol.hello_frames import HOST_REPORTS_VERSION, VERSIONS
 from storage_model.protocol.pair_status import HostService, PairStatus
 from storage_model.release import Release
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, describe_lost_regions
@@ -40,6 +41,7 @@ from target.api.site_facts import (
     DiskState,
     EndpointFacts,
     FileSystemFacts,
+    HostWrites,
     LinkFacts,
     Service,
     SiteFacts,
@@ -48,6 +50,7 @@ from target.api.site_facts import (
     VolumeFacts,
     VolumeVerb,
     WitnessFacts,
+    WriteState,
     name_volume,
 )
 from target.array.array import Array
@@ -61,6 +64,7 @@ from target.health.evaluate import PeriodicEvaluation, evaluate_health
 from target.health.events import HealthEvents
 from target.health.pace import HealthPace, compute_slowdown
 from target.health.unavailable_addresses import list_unavailable_addresses
+from target.health.write_watch import WriteWatch
 from target.iscsi.access import AccessRule
 from target.network.certificates import list_expiry_dates
 from target.replication.data_path.status_report import build_pair_status, describe_restart_fence, get_host_service
@@ -91,7 +95,7 @@ log = logging.getLogger("pairvol.array")
 SAMPLE_SECONDS = 1.0
 SPACE_CHECK_SECONDS = 5.0
 SECOND_LOGIN_SECONDS = 30.0
-"""How long a host may use an active/active volume at only one site before that is reported."""
+"""How long a host may use a volume with automatic failover at only one site before that is reported."""
 ACCESS_CHANGE_SECONDS = 5.0
 """How long after a change of the access rules they are not compared with the peer's."""
 REKEY_SECONDS = 10.0
@@ -249,6 +253,7 @@ class HealthMonitor:
         self._has_check_failed = False
 
         self._history = History()
+        self._writes = WriteWatch()
         self._decode = lru_cache(1)(SiteFacts.decode)  # the peer's report rarely changes
         self._observe_access(0.0)  # the rules at the start are no recent change
         self._file_systems: tuple[FileSystemFacts, ...] = ()
@@ -271,11 +276,16 @@ class HealthMonitor:
         if self._is_running:
             health = self.evaluate()
             self._is_running = False
+
+            # A pair can be handed over as soon as its resync ends, before it is reported as in sync.
+            replicas = [] if self._remote.peer is None else self._remote.peer.replicas
+            mirrored = {each.identity.volume_name for each in replicas if each.is_failover_mirror and each.is_connected}
             for finding in health.findings:
-                if finding.kind is Kind.ONLY_REPLICA and finding.site == health.sites[0].name:
+                names = [name for name in finding.volumes if name not in mirrored]
+                if names and finding.kind is Kind.ONLY_REPLICA and finding.site == health.sites[0].name:
                     log.warning(
                         "stopping the only current replica of %s: hosts have no service until %s is started again",
-                        finding.subject,
+                        list_names(names),
                         finding.site,
                     )
         await self._tasks.stop()
@@ -347,6 +357,7 @@ class HealthMonitor:
         while True:
             blocked = {volume.name for volume in self._volumes.values() if _is_blocked(volume)}
             self._history.add_disk_sample(blocked)
+            self._writes.sample(self._volumes.units.values(), time.monotonic())
 
             activity = self._observe_activity()
             if blocked or activity != last_activity:
@@ -517,6 +528,7 @@ class HealthMonitor:
             wwid=unit.identity.linux_wwid if offline is None and self._needs_unique_wwid(config) else "",
             epoch=stored.epoch if stored else 0,
             is_file_deleted=self._volumes.usage.is_file_deleted(name),
+            writes=self._observe_writes(unit, at_peer.get(pair)),
         )
         return facts if control is None else self._add_pair_facts(facts, unit, control)
 
@@ -596,16 +608,35 @@ class HealthMonitor:
     def _observe_hosts(
         self, config: VolumeConfig, control: PairControl | None, at_peer: VolumeFacts | None, now: float
     ) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Return the hosts of an active/active volume, and those of them that are overdue at the peer."""
-        if control is None or not control.replica.identity.is_active_active:
+        """Return the hosts of a volume with automatic failover, and those of them that are overdue at the peer."""
+        # A node uses an active/passive quorum disk only through its shim, and so at one site.
+        if control is None or not control.replica.has_auto_failover or control.replica.identity.is_won_by_claim:
             return (), ()
+
+        replica = control.replica
         hosts = tuple(sorted(set(self._list_initiators(config.lun))))
-        if not hosts or at_peer is None or control.replica.state is not PairState.PAIR:
+        is_reported_by_peer = replica.identity.is_active_active or replica.link.version >= HOST_REPORTS_VERSION
+        if not hosts or at_peer is None or not is_reported_by_peer or replica.state is not PairState.PAIR:
             return hosts, ()
 
         missing = (name for name in hosts if name not in at_peer.hosts)
         since = {name: self._history.since(("single site", config.name, name), True, now) for name in missing}
         return hosts, tuple(name for name in since if now - since[name] >= SECOND_LOGIN_SECONDS)
+
+    def _observe_writes(self, unit: LogicalUnit, at_peer: VolumeFacts | None) -> tuple[HostWrites, ...]:
+        """Return the states that a finding can depend on. With all writers, the facts would change too often."""
+        hosts = self._writes.list_hosts(unit.lun)
+        if not hosts:
+            return ()
+
+        if (peer := self._remote.peer) is not None and peer.link.version < HOST_REPORTS_VERSION:
+            # That peer does not report whether it admits the writes that this array rejects.
+            hosts = [each for each in hosts if each.state is not WriteState.REJECTED]
+
+        wanted = {nexus.initiator_name for nexus in unit.reservation.persistent.registrations}
+        if at_peer is not None:
+            wanted.update(at_peer.list_writers(WriteState.RETRYING, WriteState.REJECTED))
+        return tuple(each for each in hosts if each.state is not WriteState.ADMITTED or each.host in wanted)
 
     def _observe_access(self, now: float) -> tuple[AccessFacts, ...] | None:
         rules = tuple(map(_describe_rule, self._access.rules))

@@ -142,7 +142,7 @@ class FastPath:
         # A run is a series of consecutive commands of one kind (read, write, FUA write or flush) for one logical unit.
         for unit, kind, commands in runs:
             window.exp_cmd_sn = (window.exp_cmd_sn + len(commands)) & _SN_MASK
-            unit.note_run(len(commands), _LENGTH(commands[0]))
+            unit.note_run(len(commands), _LENGTH(commands[0]), writes=bool(kind & WRITE))
 
             # Try to complete the run at once. The commands that must wait for the disk or the peer are deferred.
             waiting = commands

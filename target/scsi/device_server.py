@@ -57,6 +57,7 @@ _CDB_LENGTH: Final = 16
 _PAIR_CONTROL = (OperationCode.PAIR_CONTROL_IN, OperationCode.PAIR_CONTROL_OUT)
 _ALLOWED_WITH_STALE_LUN = (OperationCode.INQUIRY, OperationCode.REPORT_LUNS, *_PAIR_CONTROL)
 """Commands allowed despite a stale LUN mapping: discovery, and pair control."""
+_ROLE_REJECTIONS = (AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_STANDBY_STATE, AscAscq.WRITE_PROTECTED)
 _READ_ROW, _WRITE_ROW = (row for row in COMMAND_ROWS if row.name in ("READ_16", "WRITE_16"))
 """The commands that stand for a fast-path batch in the admission check."""
 
@@ -271,6 +272,13 @@ class DeviceServer:
         for transport in self.transports:
             transport.probe_nexus(nexus)
 
+    async def ping_nexus(self, nexus: ITNexus) -> bool:
+        """Return True if the initiator of the nexus replies to a ping. Its session continues in any case."""
+        for transport in self.transports:
+            if await transport.ping_nexus(nexus):
+                return True
+        return False
+
     async def execute(self, task: ScsiTask) -> TaskOutcome:
         """Execute a command to completion. Initiator and volume errors are returned in the outcome, not raised."""
         result = self.begin(task)
@@ -353,7 +361,7 @@ class DeviceServer:
 
         admits_writes = partial(self._admits_write, lu, nexus)
         return FastPathUnit(
-            lu, lu.vectored_volume, admits_writes, self.activity, self.host_load, is_writable=is_writable
+            lu, nexus, lu.vectored_volume, admits_writes, self.activity, self.host_load, is_writable=is_writable
         )
 
     def _admits_write(self, lu: LogicalUnit, nexus: ITNexus) -> bool:
@@ -422,6 +430,8 @@ class DeviceServer:
             task = context.task
             length = len(task.data_out) if row.writes else task.data_in_length
             self.activity.note_command(context.lu.activity, length)
+            if row.writes:
+                context.lu.write_results.admitted.add(task.nexus.initiator_name)
             if io_stats is not None:
                 io_stats.begin(task, 1, length, writes=row.writes)
 
@@ -539,9 +549,17 @@ class DeviceServer:
             if error.sense_key == SenseKey.UNIT_ATTENTION:
                 lu.unit_attentions.take(nexus)
                 self.attachments.record_use(nexus, lu)  # the first use of an LU always gets a unit attention
+            elif row is not None and row.writes and self._is_due_to_role(lu, nexus, error):
+                lu.write_results.rejected.add(nexus.initiator_name)
             raise
 
         return CommandContext(self, lu, task, cdb, row) if status is _GOOD else TaskOutcome(status)
+
+    def _is_due_to_role(self, lu: LogicalUnit, nexus: ITNexus, error: CheckCondition) -> bool:
+        """Return True if a write has failed its admission only because the LU is not the primary of its pair."""
+        if lu.pair is None or lu.pair.allows_all_access or lu.is_write_protected or self.is_read_only(nexus):
+            return False
+        return error.asc_ascq in _ROLE_REJECTIONS
 
     async def _confirm_and_readmit(self, lu: LogicalUnit, task: ScsiTask, pair: PairCoordinator) -> TaskOutcome:
         """Repeat an admission check that ended with RESERVATION CONFLICT or DATA PROTECT, once the path is confirmed.

@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from storage_model.errors import CheckCondition
+from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.volume import Buffer, MediumFailure, NotStarted, SpaceExhausted, VectoredVolume
 from target.runtime.host_load import HostLoad
@@ -30,6 +31,7 @@ class FastPathUnit:
         "_activity",
         "_admits_writes",
         "_lu",
+        "_nexus",
         "_peer_heartbeat",
         "block_count",
         "block_length",
@@ -46,6 +48,7 @@ class FastPathUnit:
     def __init__(
         self,
         lu: LogicalUnit,
+        nexus: ITNexus,
         volume: VectoredVolume,
         admits_writes: Callable[[], bool],
         activity: ArrayActivity,
@@ -54,6 +57,7 @@ class FastPathUnit:
         is_writable: bool,
     ) -> None:
         self._lu = lu
+        self._nexus = nexus
         self._admits_writes = admits_writes
         self._activity = activity
         # The peer's heartbeat at the batch's arrival. If a retry is forwarded, the peer derives its age from this.
@@ -69,10 +73,12 @@ class FastPathUnit:
         self.io_stats = lu.io_stats
         self.can_read_now, self.can_write_now = (True, True) if lu.pair is None else lu.pair.local_access
 
-    def note_run(self, count: int, length_bytes: int) -> None:
-        """Count a run of commands for the pacer and for fairness. ``length_bytes`` is the transfer of the first."""
+    def note_run(self, count: int, length_bytes: int, *, writes: bool) -> None:
+        """Count a run of commands for the pacer, fairness and health. ``length_bytes`` is the transfer of the first."""
         self.host_load.commands += count
         self._activity.note_command(self._lu.activity, length_bytes)
+        if writes:
+            self._lu.write_results.admitted.add(self._nexus.initiator_name)
 
     def submit_reads(self, batch: TaskBatch, extents: Sequence[tuple[int, int]]) -> bool:
         """Start the READs of ``batch``. ``extents`` has the byte offset and length of each."""

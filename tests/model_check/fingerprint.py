@@ -33,7 +33,8 @@ from typing import Any, cast
 _OPAQUE = frozenset(
     "SteppedLoop Logger LogicalUnit DeviceServer ArrayMachine ActiveActiveArray MarkedArray HostMachine Context "
     "FailoverArray "
-    "ArmingArray OperatedArray ReconfiguredArray TimerHandle ArrayActivity UnitActivity HostLoad Pacer PacedJob".split()
+    "ArmingArray OperatedArray ReconfiguredArray TimerHandle ArrayActivity UnitActivity HostLoad Pacer PacedJob "
+    "WriteResults".split()
 )
 """Names of types that are not traversed. Their mutable state is listed explicitly among the roots."""
 _IGNORED_ATTRIBUTES = {

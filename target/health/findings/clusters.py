@@ -15,7 +15,7 @@ from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.api.health_report import ClusterHealth, Finding, Fix, Kind, Level, NodeHealth
-from target.api.site_facts import DiskState, QuorumHost, Service
+from target.api.site_facts import DiskState, QuorumHost, Service, WriteState
 from target.health.findings.service import suggest_takeover
 from target.health.findings.volume_view import VolumeView
 
@@ -49,6 +49,8 @@ class _Node:
     is_owner: bool
     has_session: bool
     """True if the host is logged in at either site."""
+    is_served_remotely: bool = False
+    """True for an owner that has lost the quorum disk with its array, and still writes at the other site."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +83,25 @@ def assess_clusters(views: Sequence[VolumeView]) -> Iterator[tuple[ClusterHealth
     for volumes in groups.values():
         if disks := [(view, status) for view, status in volumes if status.is_won_by_claim]:
             disk, status = disks[0]
-            yield _assess(_Cluster(disk, status, volumes, list(_list_nodes(disk, status))))
+            nodes = list(_list_nodes(disk, status))
+            if status.owner is None:
+                data = [view for view, _ in volumes if view is not disk]
+                nodes = [_detect_remote_owner(node, data) if node.has_session else node for node in nodes]
+            yield _assess(_Cluster(disk, status, volumes, nodes))
+
+
+def _detect_remote_owner(node: _Node, data: Sequence[VolumeView]) -> _Node:
+    """Return ``node`` as the owner if it uses its key on one of the volumes ``data`` at the other site's primary.
+
+    The key alone would prove nothing, because a node keeps it when its service stops.
+    """
+    for view in data:
+        replica = view.remote if node.site == view.site else view.volume
+        if replica is None or replica.service is not Service.READ_WRITE:
+            continue
+        if node.host.name in replica.list_writers(WriteState.ADMITTED, WriteState.STALLED):
+            return replace(node, is_owner=True, is_served_remotely=True)
+    return node
 
 
 def _list_nodes(disk: VolumeView, status: PairStatus) -> Iterator[_Node]:
@@ -124,6 +144,8 @@ def _find_obstacle(cluster: _Cluster, node: _Node, defects: Sequence[_Obstacle])
     disk = cluster.disk
     if not node.site:
         return _describe_missing_site(disk, node.host.name)
+    if node.is_served_remotely:
+        return _check_remote_owner(cluster, node)
     if node.site == disk.peer and not disk.link.is_up:
         is_finding = cluster.is_running and not _is_unknown(cluster, node)
         return _Obstacle(f"{disk.peer} is not connected", is_finding=is_finding)
@@ -139,6 +161,13 @@ def _find_obstacle(cluster: _Cluster, node: _Node, defects: Sequence[_Obstacle])
         _check_login(cluster, node),
     )
     return next(obstacles, None)
+
+
+def _check_remote_owner(cluster: _Cluster, node: _Node) -> _Obstacle | None:
+    """Return the reason why an owner whose array has returned cannot win the quorum disk back, or None."""
+    if cluster.status.replication_state is not PairState.PAIR:
+        return None
+    return next(chain(_check_shim(cluster, node), _check_login(cluster, node)), None)
 
 
 def _is_unknown(cluster: _Cluster, node: _Node) -> bool:
@@ -308,7 +337,7 @@ def _assess(cluster: _Cluster) -> tuple[ClusterHealth, list[Finding]]:
             blocked.setdefault(obstacle, []).append(node)
 
     status = cluster.status
-    summary = ClusterHealth(status.group_name, status.volume_name, _describe_failover(cluster), tuple(rows))
+    summary = ClusterHealth(status.group_name, status.volume_name, _describe_failover(cluster, rows), tuple(rows))
     return summary, [_report(cluster, obstacle, nodes) for obstacle, nodes in blocked.items()]
 
 
@@ -316,6 +345,8 @@ def _report(cluster: _Cluster, obstacle: _Obstacle, nodes: Sequence[_Node]) -> F
     names = list_names([shorten_name(node.host.name) for node in nodes])
     if not nodes:
         effect = f"no node at {obstacle.site} can take over" if obstacle.site else "no node can take over"
+    elif any(node.is_served_remotely for node in nodes):
+        effect = f"{names} cannot win the quorum disk back"
     elif any(node.is_owner for node in nodes):
         effect = f"{names} cannot run the service"
     else:
@@ -327,7 +358,7 @@ def _report(cluster: _Cluster, obstacle: _Obstacle, nodes: Sequence[_Node]) -> F
     )
 
 
-def _describe_failover(cluster: _Cluster) -> str:
+def _describe_failover(cluster: _Cluster, nodes: Sequence[NodeHealth]) -> str:
     """Return what the loss of a site would mean for the cluster."""
     if cluster.disk.volume.service is Service.OFFLINE:
         return "the quorum disk is offline"
@@ -335,6 +366,11 @@ def _describe_failover(cluster: _Cluster) -> str:
         return "manual failover; the loss of a site needs a takeover"
     if not cluster.disk.local.witness.is_configured:
         return f"no witness; the loss of {cluster.status.site_of('p')} needs a takeover"
-    if cluster.status.protection is Protection.PROTECTED:
-        return "protected against the loss of either site"
-    return "not protected against the loss of a site"
+    if cluster.status.protection is not Protection.PROTECTED:
+        return "not protected against the loss of a site"
+
+    # The volumes would fail over, but the service also needs a node at the surviving site.
+    able_sites = {node.site for node in nodes if node.can_take_over}
+    if lacking := [site for site in (cluster.disk.site, cluster.disk.peer) if site not in able_sites]:
+        return f"no node at {' or '.join(lacking)} can take over"
+    return "protected against the loss of either site"

@@ -1,24 +1,58 @@
-"""The findings on hosts that would lose an active/active volume with one site, although it fails over."""
+"""The findings on hosts that cannot write, or that would lose a volume with one site although it fails over."""
 
 from collections.abc import Collection, Iterator, Sequence
 from fnmatch import fnmatchcase
 
 from target.api.health_report import Finding, Fix, Kind
-from target.api.site_facts import AccessFacts, SiteFacts, VolumeFacts
+from target.api.site_facts import AccessFacts, Service, SiteFacts, VolumeFacts, WriteState
 from target.health.findings.volume_view import VolumeView
+from target.health.write_watch import SLOW_WRITE_SECONDS
+
+
+def check_writes(view: VolumeView) -> Iterator[Finding]:
+    """Yield a finding for each host whose writes to the volume are all rejected, or do not complete."""
+    replicas = [(view.site, view.volume, view.peer, view.remote)]
+    if view.remote is not None:
+        replicas.append((view.peer, view.remote, view.site, view.volume))
+
+    for site, volume, other_site, other_volume in replicas:
+        if volume.service is not Service.HELD:  # a failover has its own findings
+            for name in volume.list_writers(WriteState.STALLED):
+                text = f"the writes of {name} take over {SLOW_WRITE_SECONDS:g} s at {site}"
+                cause = "a disk or the link is too slow" if volume.pair else "the disk is too slow"
+                yield view.report(Kind.HOST_CANNOT_WRITE, text, cause, site=site)
+
+        # A host may try the secondary first. Only the primary's report shows whether its writes then succeed.
+        if other_volume is None or other_volume.service is not Service.READ_WRITE:
+            continue
+        served = other_volume.list_writers(WriteState.ADMITTED, WriteState.STALLED)
+        for name in volume.list_writers(WriteState.REJECTED):
+            if name not in served:
+                cause = f"its writes reach only {site}, and the primary is at {other_site}"
+                fix = _suggest_login(view, name, other_site)
+                yield view.report(Kind.HOST_CANNOT_WRITE, f"{name} cannot write", cause, fix, site=site)
+
+
+def _suggest_login(view: VolumeView, host: str, site: str) -> Fix:
+    if view.quorum_disk is not None:  # a login to all known portals could bypass the node's shim
+        return Fix(f"Check that host's network to {site}. For its login commands", f"pairvol host add {host}")
+    condition = f"At that host, check its network to {site}, and that it knows the portals; then"
+    return Fix(condition, "iscsiadm -m node --loginall=all || [ $? = 15 ]; iscsiadm -m session -R")
 
 
 def check_hosts(views: Sequence[VolumeView], local: SiteFacts, peer: SiteFacts | None) -> Iterator[Finding]:
-    """Yield a finding for each active/active volume and each host that only one site admits to it, or serves it to."""
-    active_active = [
-        (view, view.remote) for view in views if view.status and view.status.is_active_active and view.remote
+    """Yield a finding for each volume with automatic failover, and each host that can use it at only one site."""
+    checked = [
+        (view, view.remote)
+        for view in views
+        if view.remote and view.status and view.status.has_auto_failover and not view.status.is_won_by_claim
     ]
-    if peer is None or not active_active:
+    if peer is None or not checked:
         return
 
     from_here = _compare_rules(local, peer)
     from_peer = {name: (there, here) for name, (here, there) in from_here.items()}
-    for view, remote in active_active:
+    for view, remote in checked:
         yield from _check_replica(view, view.site, view.peer, view.volume, remote, from_here)
         yield from _check_replica(view, view.peer, view.site, remote, view.volume, from_peer)
 
@@ -31,7 +65,7 @@ def _check_replica(
     other_volume: VolumeFacts,
     luns_by_host: dict[str, tuple[set[int], set[int]]],
 ) -> Iterator[Finding]:
-    """Yield a finding for each host that can use an active/active ``volume`` at ``site``, but not at ``other_site``.
+    """Yield a finding for each host that can use ``volume`` at ``site``, but not at ``other_site``.
 
     ``luns_by_host`` has the LUNs that the access rules of ``site`` and of ``other_site`` allow each host.
     """
@@ -44,11 +78,14 @@ def _check_replica(
         fix = Fix(f"After giving the host the same access rule at {other_site}, run there", "pairvol config reload")
         yield view.report(Kind.HOST_NOT_ADMITTED, f"only {site} admits {name}", risk, fix, site=other_site)
 
-    # A host that the other site refuses has no path there either, and already has its finding.
+    # A host that the other site refuses has no path there either, and already has its finding. So has a cluster node
+    # that lacks the path through its shim.
+    quorum_disk = view.quorum_disk and view.quorum_disk.get_replica(other_site)
+    nodes = quorum_disk.quorum_hosts if quorum_disk else ()
+    without_shim = [node.name for node in nodes if node.needs_shim and node.is_near and not node.is_relayed]
     for name in volume.single_site_hosts:
-        if name not in refused:
-            condition = f"At that host, check its network to {other_site}, and that it knows the portals; then"
-            fix = Fix(condition, "iscsiadm -m node --loginall=all || [ $? = 15 ]; iscsiadm -m session -R")
+        if name not in refused and name not in without_shim:
+            fix = _suggest_login(view, name, other_site)
             yield view.report(Kind.HOST_AT_ONE_SITE, f"{name} has paths only to {site}", risk, fix, site=other_site)
 
 

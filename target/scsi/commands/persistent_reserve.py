@@ -21,6 +21,7 @@ from storage_model.standards.scsi_persistent_reservation import (
     encode_reservation,
 )
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
+from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
 from target.scsi.commands.reserve import (
     map_pair_refusal,
@@ -127,7 +128,11 @@ async def persistent_reserve_out(context: CommandContext) -> TaskOutcome:
     task = context.task
     request = _parse_request(context)
     if lu.coordinator is not None:
-        return await replicate_reservation(context, lu.coordinator, request)
+        outcome = await replicate_reservation(context, lu.coordinator, request)
+        has_confirmed_key = request.service_action is PrOutAction.RESERVE and outcome.status is ScsiStatus.GOOD
+        if has_confirmed_key and lu.pair is not None and lu.pair.allows_all_access:
+            lu.write_results.admitted.add(task.nexus.initiator_name)
+        return outcome
 
     unit = LocalReservations(context.server, lu)
     decide, aptpl_byte = request.parse_action(unit.find_isids)

@@ -53,6 +53,7 @@ from target.scsi.unit.reservations import Aptpl, ConflictLog, ReservationStore
 from target.scsi.unit.task import ScsiTask
 from target.scsi.unit.task_set import TaskSet
 from target.scsi.unit.unit_attention import UnitAttentions
+from target.scsi.unit.write_results import WriteResults
 
 _FAST_PATH_COMMANDS = frozenset(
     (OperationCode[f"{name}_{length}"], None) for name in ("READ", "WRITE", "SYNCHRONIZE_CACHE") for length in (10, 16)
@@ -440,6 +441,7 @@ class LogicalUnit:
         """The target port groups that each nexus knows or has a unit attention for (``alua_report``)."""
         self.tasks = TaskSet()
         self.activity = UnitActivity()
+        self.write_results = WriteResults()
         self.range_lock = BlockRangeLock()
         self.atomic_write_lock = Lock()
 

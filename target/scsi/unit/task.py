@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
+from math import inf
 from typing import Any, Final, Protocol, TypeAlias
 
 from storage_model.nexus import ITNexus
@@ -40,6 +41,8 @@ class ScsiTask:
     """
     faults: tuple[str, ...] | None = field(default=None, init=False)
     """The injected faults that hit this command. None until it has been matched, which happens at most once."""
+    first_sampled_at: float = field(default=inf, init=False)
+    """The monotonic time at which the health monitor first found this write in flight."""
     can_zero_copy: bool = field(default=False, init=False)
     """True if Data-In may be sent directly from a file (zero-copy).
 
