@@ -175,9 +175,13 @@ because the peer's configuration lacks the pair."""
 P_VOL_HEAD_START_SECONDS: Final = 0.9
 """Additional time that the S-VOL's array waits before the tiebreak, so that the P-VOL's array wins if both are up.
 If an active/active quorum disk has an owner, the owner's array gets this head start."""
+NO_HOST_DELAY_SECONDS: Final = 2.0
+"""Additional time that an array waits before the tiebreak at the witness if none of its hosts answers a ping, and the
+peer has last reported a host. The array that the hosts reach then wins."""
 RESTART_LINK_DELAY_SECONDS: Final = LINK_FLAP_SECONDS + P_VOL_HEAD_START_SECONDS
 """Time for which an array keeps the link down after a crash if it has a P-VOL whose arbiter is the witness, so that the
-peer takes over. Otherwise an array that crashes repeatedly could keep the P-VOL and leave the peer's replica stale."""
+peer takes over. Otherwise an array that crashes repeatedly could keep the P-VOL and leave the peer's replica stale.
+A peer that no host reaches does not take over in this time."""
 TIEBREAK_RETRY_SECONDS: Final = 0.1
 """Interval between attempts to finish the tiebreak, at the witness or with the reconnected peer."""
 IDLE_FLUSH_SECONDS: Final = 1.0
@@ -185,6 +189,9 @@ IDLE_FLUSH_SECONDS: Final = 1.0
 that loses power can take over afterwards only if it had no unflushed writes."""
 
 assert LINK_RECONNECT_BACKOFF_SECONDS[0] < LINK_FLAP_SECONDS, "a link flap must allow for one reconnection attempt"
+assert FAILOVER_PING_INTERVAL_SECONDS + P_VOL_HEAD_START_SECONDS < NO_HOST_DELAY_SECONDS, (
+    "a secondary with hosts must win, even if it detects the link loss one keepalive later"
+)
 assert RESTART_LINK_DELAY_SECONDS + LINK_RECONNECT_BACKOFF_SECONDS[-1] < STARTUP_GRACE_SECONDS, (
     "the peer must have time to reconnect after a restart"
 )
@@ -249,6 +256,12 @@ assert STATE_SAVE_TIMEOUT_TICKS * HEARTBEAT_INTERVAL_SECONDS < LINK_REQUEST_TIME
 assert FAILOVER_PEER_TIMEOUT_SECONDS + LEASE_GRANT_SECONDS < FAILED_DISK_DELAY_SECONDS, (
     "the peer must have time to detect the link loss and to win"
 )
+assert FAILOVER_PEER_TIMEOUT_SECONDS + P_VOL_HEAD_START_SECONDS + NO_HOST_DELAY_SECONDS < FAILED_DISK_DELAY_SECONDS, (
+    "even a peer without hosts must win against a failed disk"
+)
+assert STARTUP_GRACE_SECONDS + NO_HOST_DELAY_SECONDS < HANDSHAKE_TIMEOUT_SECONDS, (
+    "the limit on held commands assumes that the handshake is the longest delay"
+)
 
 # Automatic resync
 
@@ -269,3 +282,19 @@ RESYNC_STABLE_SECONDS: Final = 30.0
 """Time since the last automatic resync attempt after which the next one starts without delay."""
 RESYNC_MAX_BACKOFF_SECONDS: Final = 60.0
 """Maximum backoff between automatic resyncs."""
+
+# Planned stop
+
+STOP_MAX_WAIT_SECONDS: Final = 300.0
+"""Maximum time for which a stopping array keeps serving hosts, until its peer is in sync and can take over."""
+STOP_LINK_WAIT_SECONDS: Final = 5.0
+"""Time after which that wait ends if the peer is not connected."""
+STOP_STALL_SECONDS: Final = 15.0
+"""Time after which that wait ends if no resync makes progress."""
+STOP_ESTIMATE_SECONDS: Final = 5.0
+"""Time for which a stopping array measures a copy before it can decide that the copy is too slow."""
+
+assert LINK_CONNECT_TIMEOUT_SECONDS + 1.25 * LINK_RECONNECT_BACKOFF_SECONDS[-1] < STOP_LINK_WAIT_SECONDS, (
+    "a peer that has just reported its start must have time to connect"
+)
+assert LINK_REQUEST_TIMEOUT_SECONDS < STOP_STALL_SECONDS, "a slow but healthy flush at the peer must not end the wait"

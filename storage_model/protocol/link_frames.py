@@ -182,6 +182,10 @@ class HeartbeatFlag(IntFlag):
     """The sender can use the witness, although its latest poll may have failed."""
     WITNESS_RESPONDING = 2
     """The sender can use the witness, and its latest poll succeeded."""
+    HAS_HOSTS = 4
+    """A host is logged in at the sender, and uses a pair whose arbiter is the witness."""
+    STOPPING = 8
+    """The sender has begun a planned stop."""
 
 
 class WriteFlag(IntFlag):

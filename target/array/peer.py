@@ -488,6 +488,10 @@ class Peer:
         for select_first_arbiter in filter(None, [group.replicas.on_saved for group in self.groups]):
             select_first_arbiter()  # the pairs may have reached PAIR before the witness was usable
 
+    async def wait_for_resyncs(self, report: Callable[[str], None]) -> None:
+        """Before a planned stop, let the peer catch up if it can. ``report`` gets the progress every few seconds."""
+        await self._failover.wait_for_resyncs(time.monotonic, report)
+
     async def crash(self) -> None:
         """Close the link at once, for tests. :meth:`stop` then hands over no pair and clears no write-intent log."""
         self._has_crashed = True

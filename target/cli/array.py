@@ -19,6 +19,7 @@ from storage_model.process.service import configure_logging, sd_notify
 from storage_model.process.standard_streams import non_blocking_streams, print_checked
 from storage_model.process.tcp import log_accept_failures
 from storage_model.volume import VolumeError
+from target.array.array import Array
 from target.assembly.config_source import ConfigSource
 from target.assembly.running_array import RunningArray, running_array
 from target.cli.command import print_error
@@ -36,6 +37,8 @@ log = logging.getLogger("pairvol.array")
 
 MAX_DESCRIPTORS = 1 << 16
 """The RLIMIT_NOFILE soft limit that the array requests. Each volume and each connection needs a file descriptor."""
+STOP_EXTENSION_SECONDS = 70
+"""The time that each progress report of a stop requests from systemd. It leaves over a minute for the flush."""
 
 
 class FaultControl(NamedTuple):
@@ -60,15 +63,16 @@ async def serving(
 async def _serve(source: ConfigSource, config: ArrayConfig, control: FaultControl | None) -> None:
     """Run the array, reload it at each SIGHUP, and stop it at SIGINT or SIGTERM."""
     testbed = Testbed(records=control is not None) if config.allow_faults else None
-    stopped: asyncio.Future[signal.Signals] = asyncio.get_running_loop().create_future()
+    stop_signals: asyncio.Queue[signal.Signals] = asyncio.Queue(2)
     hang_up = asyncio.Event()
 
     def stop(number: signal.Signals) -> None:
-        if not stopped.done():
-            stopped.set_result(number)
+        if not stop_signals.full():
+            stop_signals.put_nowait(number)
 
+    # A shutdown script and systemd may each send SIGTERM, which must therefore never prevent the flush.
     stop_handlers = {number: partial(stop, number) for number in (signal.SIGINT, signal.SIGTERM)}
-    with handle_signals({**stop_handlers, signal.SIGHUP: hang_up.set}):
+    with handle_signals({**stop_handlers, signal.SIGHUP: hang_up.set}, lambda number: number is signal.SIGINT):
         async with serving(source, config, testbed, control) as (running, control_url), AsyncExitStack() as cleanup:
             reloads = RunningTasks()
             cleanup.push_async_callback(reloads.stop)
@@ -77,9 +81,31 @@ async def _serve(source: ConfigSource, config: ArrayConfig, control: FaultContro
             print_checked(*running.array.urls, *filter(None, [control_url]), "ready")
             sd_notify("READY=1")
 
-            # Only SIGTERM (a service stop) requests an initiator logout. Ctrl-C should return to the prompt at once.
-            running.stops_gracefully = await stopped is signal.SIGTERM
+            # Only SIGTERM (a service stop) waits for the peer and the hosts. Ctrl-C should return at once.
+            running.stops_gracefully = await stop_signals.get() is signal.SIGTERM
             sd_notify("STOPPING=1")
+            if running.stops_gracefully:
+                await _wait_for_resyncs(running.array, stop_signals)
+
+
+async def _wait_for_resyncs(array: Array, stop_signals: "asyncio.Queue[signal.Signals]") -> None:
+    """Keep serving until the peer has caught up as far as it can, or until the next signal."""
+    if array.peer is None:
+        return
+
+    def report(progress: str) -> None:
+        sd_notify(f"STATUS={progress}\nEXTEND_TIMEOUT_USEC={STOP_EXTENSION_SECONDS * 1_000_000}")
+
+    waiting = asyncio.create_task(array.peer.wait_for_resyncs(report))
+    next_signal = asyncio.create_task(stop_signals.get())
+    await asyncio.wait([waiting, next_signal], return_when=asyncio.FIRST_COMPLETED)
+
+    next_signal.cancel()
+    if waiting.done():
+        waiting.result()
+    else:
+        waiting.cancel()
+        log.warning("stop: a second signal has ended the wait for %s", array.peer.sites.peer)
 
 
 def parse_fault_control(options: argparse.Namespace, allows_faults: bool) -> FaultControl | None:

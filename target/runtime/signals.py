@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
 FORCE_EXIT_AFTER_SECONDS = 3.0
-"""A second SIGINT or SIGTERM, this long after the first, exits immediately without waiting for hung I/O."""
+"""A second signal that can force the exit does so this long after the first, without waiting for hung I/O."""
 _EXIT_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _STOP_THREAD_SIGNAL = signal.SIGURG
 """An otherwise unused signal that stops the signal thread."""
@@ -21,13 +21,14 @@ _STOP_THREAD_SIGNAL = signal.SIGURG
 
 @contextmanager
 def handle_signals(
-    handlers: Mapping[signal.Signals, Callable[[], None]], can_force_exit: Callable[[], bool] = lambda: True
+    handlers: Mapping[signal.Signals, Callable[[], None]],
+    can_force_exit: Callable[[signal.Signals], bool] = lambda number: True,
 ) -> Iterator[None]:
     """Call each signal's function from ``handlers`` in the running event loop, for the duration of the ``with`` block.
 
     Enter the block in the main thread before any other thread is started. It blocks the signals so that one dedicated
     thread can receive them, and only threads that start later inherit that signal mask. That thread calls
-    ``can_force_exit``; a signal counts towards a forced exit only while the result is True.
+    ``can_force_exit`` with each signal, which counts towards a forced exit only if the result is True.
     """
     old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {*handlers, _STOP_THREAD_SIGNAL})
     loop = asyncio.get_running_loop()
@@ -46,11 +47,11 @@ def handle_signals(
 def _wait_for_signals(
     loop: asyncio.AbstractEventLoop,
     handlers: Mapping[signal.Signals, Callable[[], None]],
-    can_force_exit: Callable[[], bool],
+    can_force_exit: Callable[[signal.Signals], bool],
 ) -> None:
     first_exit_signal_at = float("inf")
     while (number := signal.Signals(signal.sigwait({*handlers, _STOP_THREAD_SIGNAL}))) is not _STOP_THREAD_SIGNAL:
-        if number in _EXIT_SIGNALS and can_force_exit():
+        if number in _EXIT_SIGNALS and can_force_exit(number):
             if time.monotonic() - first_exit_signal_at > FORCE_EXIT_AFTER_SECONDS:
                 os._exit(128 + number)
             first_exit_signal_at = min(first_exit_signal_at, time.monotonic())

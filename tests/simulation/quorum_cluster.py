@@ -239,7 +239,7 @@ class QuorumCluster:
             await asyncio.sleep(self._random.uniform(0.0, 4.0))
 
     async def _stop_array(self, owner: Node) -> None:
-        """Stop an array with SIGTERM. It must hand the group over, with or without a witness."""
+        """Stop the arrays in turn with SIGTERM. Each must hand the group over, with or without a witness."""
         array = self._random.choice(self._sites.arrays)
         self._journal.fault("array stopped", array.name)
         with self._expect_no_restart(owner) if array.name != owner.site else nullcontext():
@@ -248,6 +248,14 @@ class QuorumCluster:
 
         await self._replace_owner(owner)
         array.start()
+
+        # In a rolling reboot, the other array stops before this one has caught up.
+        (other,) = (each for each in self._sites.arrays if each is not array)
+        self._journal.fault("array stopped in turn", other.name)
+        await other.wait_for_resyncs()
+        await other.stop()
+        await self._expect_service(f"the stop of {other.name} right after the start of {array.name}")
+        other.start()
         await self._recover()
 
     async def _lose_site(self, owner: Node) -> None:

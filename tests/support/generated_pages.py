@@ -55,6 +55,7 @@ _HOST_VISIBLE_TIMEOUTS = {
     "FAILOVER_PEER_TIMEOUT_SECONDS": "Silence after which it closes the link if a volume has automatic failover",
     "LINK_FLAP_SECONDS": "Time that the primary waits after a link loss before it claims the tiebreak",
     "P_VOL_HEAD_START_SECONDS": "Additional time that the secondary waits, so that a live primary wins",
+    "NO_HOST_DELAY_SECONDS": "Additional time that an array waits if only its peer has hosts that answer",
     "WITNESS_REQUEST_TIMEOUT_SECONDS": "Limit for one request to the witness",
     "MAX_IO_HOLD_SECONDS": "Longest time that a host command is held while a tiebreak is undecided",
     "COMMIT_TIMEOUT_SECONDS": "Limit for the RESERVE of a quorum disk; the shim's `--deadline` must be longer",
@@ -62,6 +63,7 @@ _HOST_VISIBLE_TIMEOUTS = {
     "DISK_FLUSH_TIMEOUT_TICKS": "Time after which a stalled disk flush causes a failover",
     "STATE_SAVE_TIMEOUT_TICKS": "Time after which a stalled write to the state directory drops the link",
     "RESYNC_MAX_BACKOFF_SECONDS": "Longest delay between automatic resyncs",
+    "STOP_MAX_WAIT_SECONDS": "Longest time that a planned stop waits for a resync",
 }
 _AUTOMATIC_TRANSITIONS = (
     ("COPY", "PAIR", "copy complete"),

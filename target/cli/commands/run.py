@@ -137,7 +137,7 @@ async def _serve_command(options: argparse.Namespace, command: Sequence[str]) ->
     handlers = {number: partial(child.forward, number) for number in _FORWARDED_SIGNALS}
 
     # A shell or a debugger survives Ctrl-C, and still needs its array afterwards.
-    with handle_signals(handlers, can_force_exit=lambda: not child.is_running):
+    with handle_signals(handlers, can_force_exit=lambda _: not child.is_running):
         async with _running_arrays(options) as (testbeds, variables, url):
             status = await child.run(command, {**os.environ, **variables, "PAIRVOL_CONTROL": url, **_bypass_proxy(url)})
 

@@ -71,7 +71,8 @@ output:
 
 signals:
   SIGINT   stop
-  SIGTERM  request a logout from all initiators, then stop
+  SIGTERM  wait for a resync without which the other site could not take over, request a logout from all initiators,
+           then stop. A second signal skips the wait
   SIGHUP   reload --config while serving: add, remove or grow volumes, and update pairs, access rules, portals, the
            link, the witness, secrets, copy rates, ALUA states and redirects. pairvol config reload does the same,
            but waits for the result and prints any error

@@ -65,11 +65,23 @@ class ResyncBackoff:
         self._delay_seconds = 0.0
         self._last_wait_at = 0.0
         self._current_wait: object | None = None
+        self._sleeping_waits: list[object] = []
 
     def on_link_up(self) -> None:
         """End the wait of the previous connection, and shorten a long backoff, because the peer may be repaired."""
         self._delay_seconds = min(self._delay_seconds, RESYNC_RECONNECT_BACKOFF_SECONDS)
         self._current_wait = None
+
+    def skip_delay(self) -> bool:
+        """Let the next wait begin without a delay. Return True if that has ended a wait, which was still sleeping.
+
+        A wait that is already probing continues, because the peer would report a second probe as a stalled disk.
+        """
+        self._delay_seconds = 0.0
+        if self._current_wait not in self._sleeping_waits:
+            return False
+        self._current_wait = None
+        return True
 
     async def wait(self, find_due: Callable[[], Sequence[Replica]], *, is_retry: bool) -> bool:
         """Wait for the backoff and the disk probes before a resync of the pairs that ``find_due`` returns.
@@ -107,7 +119,10 @@ class ResyncBackoff:
         if self._delay_seconds:
             names = ", ".join(replica.identity.name for replica in find_due())
             log.info("pair %s: backoff: the next automatic resync waits for %g s", names, self._delay_seconds)
+            this_wait = self._current_wait
+            self._sleeping_waits.append(this_wait)
             await self._sleep(self._delay_seconds)
+            self._sleeping_waits.remove(this_wait)
 
         level = logging.WARNING
         while True:
@@ -223,6 +238,11 @@ class AutoResync:
         Call this once both arrays agree on the state of the pairs.
         """
         self._requests.tasks.add(create_task(self._recover()))
+
+    def skip_backoff(self) -> None:
+        """Make the next attempt without its backoff, because this array is about to stop."""
+        if self.backoff.skip_delay():
+            self.start()
 
     async def retry_forever(self) -> None:
         """Retry the resync of suspended pairs with exponential backoff, until cancelled."""
@@ -392,6 +412,15 @@ def _needs_resync(replica: Replica) -> bool:
     """Return True if the pair is in PSUE or awaits a rebuild, this array is its leader, and the peer is connected."""
     is_due = replica.state is PairState.PSUE or replica.record.committed.should_rebuild
     return is_due and replica.is_leader and replica.is_connected
+
+
+def needs_operator(replica: Replica) -> bool:
+    """Return True if the resync of a connected pair waits for a choice of its source, or for space at the peer."""
+    if replica.state is not PairState.PSUE or not replica.is_connected:
+        return False
+    if replica.peer.lacks_image_room or replica.record.quarantined:
+        return True
+    return divergence.is_split_brain(replica) or divergence.has_superseded_writes(replica)
 
 
 def _awaits_choice(pair: Pair) -> bool:

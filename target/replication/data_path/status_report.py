@@ -145,6 +145,12 @@ def build_copy_report(replica: Replica) -> CopyReport:
     return CopyReport(*differences, copy.measure_speed(), regions_done=done)
 
 
+def count_bytes_to_copy(replica: Replica) -> int:
+    """Return the bytes that a resync has left to copy, or the volume's size if this array cannot know them."""
+    report = _find_differences(replica)
+    return replica.size_bytes if report is None else min(replica.size_bytes, report.regions_left * REGION_BYTES)
+
+
 def _find_differences(replica: Replica) -> CopyReport | None:
     """Return the regions that are left to copy and the unreadable blocks, or None if this array cannot know them.
 

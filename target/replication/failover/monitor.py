@@ -14,6 +14,7 @@ A failover, from the missed heartbeat to the first write (the constants are in `
 3. The tiebreak waits for ``LINK_FLAP_SECONDS``, at the S-VOL's array also for ``P_VOL_HEAD_START_SECONDS``.
    If the arrays reconnect first, they resync and there is no failover.
    If an active/active quorum volume has an owner, the owner's array gets the head start instead.
+   An array that no host reaches waits longer than a peer that has hosts (``HostReach``).
 4. The array writes its serial number to the register by compare-and-set. The first value written wins.
    ``PartitionClaims`` does so in one transaction for all groups whose P-VOLs are at the same array.
    The winner then waits until any read lease granted to the peer has expired.
@@ -60,6 +61,7 @@ from typing import Protocol
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, PairState
 from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS, IDLE_FLUSH_SECONDS
+from storage_model.protocol.hello_frames import HOST_REPORTS_VERSION
 from storage_model.protocol.link_frames import Frame, HeartbeatFlag, heartbeat_frame
 from storage_model.volume import VolumeError
 from target.replication.control.control import PairControl
@@ -67,6 +69,8 @@ from target.replication.control.group import PairGroup
 from target.replication.control.pair import Pair
 from target.replication.failover.arbiter_selection import ArbiterSelection, WitnessHealth
 from target.replication.failover.forced_takeover import ForcedTakeover, TakeoverRegisters
+from target.replication.failover.host_reach import HostReach
+from target.replication.failover.planned_stop import PlannedStop
 from target.replication.failover.self_fencing import SelfFencing
 from target.replication.failover.tiebreak import PartitionClaims, Tiebreak, TiebreakRegisters
 from target.replication.link.heartbeat import Heartbeat
@@ -74,6 +78,7 @@ from target.replication.link.interface import ReplicationLink
 from target.replication.replica import local_disk, quorum_state
 from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import ReplicaGroup
+from target.replication.replica.throttle import Clock
 from target.replication.witness.registers import WitnessRegisters
 from target.runtime.background_tasks import BackgroundTasks
 
@@ -105,6 +110,9 @@ class FailoverMonitor:
         self._sleep = sleep
         self._self_fencing = self_fencing
         self._is_witness_responding_at_peer = False
+        self._hosts = HostReach(controls, sleep)
+        self._is_stopping = False
+        self._is_peer_stopping = False
         self._busy_pairs: set[str] = set()  # those that may have disk I/O in flight
         self._heartbeats: Task[None] | None = None
         self._self_fencing_tasks = BackgroundTasks("self-fencing")
@@ -133,6 +141,7 @@ class FailoverMonitor:
                 self._controls,
                 claims=self._claims,
                 busy_pairs=self._busy_pairs,
+                lacks_hosts=self._hosts.lacks_hosts,
             )
             group.replicas.on_saved = selection.select_first_arbiter
             group.replicas.get_protection = partial(self._assess_protection, group)
@@ -177,17 +186,29 @@ class FailoverMonitor:
         if self._heartbeats is not None and self._link.is_up:
             sequence = self._heartbeat.next_sequence()
             acknowledged = self._heartbeat.last_received
-            flags = HeartbeatFlag.WITNESS_REACHABLE if self._witness.is_usable else HeartbeatFlag.NONE
-            if self._witness.is_responding:
-                flags |= HeartbeatFlag.WITNESS_RESPONDING
-            self._link.send(heartbeat_frame(sequence, acknowledged, self._witness.counter, flags))
+            self._link.send(heartbeat_frame(sequence, acknowledged, self._witness.counter, self._build_flags()))
+
+    def _build_flags(self) -> HeartbeatFlag:
+        flags = HeartbeatFlag.WITNESS_REACHABLE if self._witness.is_usable else HeartbeatFlag.NONE
+        if self._witness.is_responding:
+            flags |= HeartbeatFlag.WITNESS_RESPONDING
+        if self._link.version < HOST_REPORTS_VERSION:
+            return flags
+
+        if self._hosts.has_hosts:
+            flags |= HeartbeatFlag.HAS_HOSTS
+        if self._is_stopping:
+            flags |= HeartbeatFlag.STOPPING
+        return flags
 
     def on_heartbeat(self, frame: Frame) -> None:
-        """Record the peer's witness state, sequence number and acknowledgement from a HEARTBEAT frame."""
+        """Record the peer's flags, witness state, sequence number and acknowledgement from a HEARTBEAT frame."""
         self._witness.on_peer_heartbeat(
             frame.witness_counter, there=bool(frame.flags & HeartbeatFlag.WITNESS_REACHABLE)
         )
         self._is_witness_responding_at_peer = bool(frame.flags & HeartbeatFlag.WITNESS_RESPONDING)
+        self._is_peer_stopping = bool(frame.flags & HeartbeatFlag.STOPPING)
+        self._hosts.on_peer_report(has_hosts=bool(frame.flags & HeartbeatFlag.HAS_HOSTS))
         self._heartbeat.last_received = frame.epoch
         self._heartbeat.on_ack(frame.heartbeat_ack)
 
@@ -195,7 +216,17 @@ class FailoverMonitor:
         """End this array's read lease. A lease granted to the peer stays valid until it expires."""
         self._heartbeat.on_disconnected()
         self._claims.on_link_down()
+        self._hosts.on_link_down()
         self._is_witness_responding_at_peer = False
+
+    async def wait_for_resyncs(self, clock: Clock, report: Callable[[str], None]) -> None:
+        """Announce a planned stop to the peer, and wait as :meth:`PlannedStop.wait` does."""
+        self._is_stopping = True
+        self.send_heartbeat()
+
+        if not self._link.is_up:
+            self._is_peer_stopping = False  # it may have started again since its last heartbeat
+        await PlannedStop(self._controls, lambda: self._is_peer_stopping, clock, self._sleep).wait(report)
 
     async def stop(self, groups: Iterable[PairGroup]) -> None:
         """Stop the failover tasks for a planned shutdown, and let the peer take over ``groups``.
@@ -205,6 +236,7 @@ class FailoverMonitor:
         await gather(*map(_leave, groups))
         if self._heartbeats is not None:
             self._heartbeats.cancel()
+        self._hosts.stop()
         await self._claims.stop()
         await self._self_fencing_tasks.stop()
 
@@ -226,6 +258,7 @@ def enable_failover(
     controls: Mapping[str, PairControl] = MappingProxyType({}),
     claims: TiebreakRegisters | None = None,
     busy_pairs: set[str] | None = None,
+    lacks_hosts: Callable[[], bool] = lambda: False,
 ) -> ArbiterSelection:
     """Give a group its tiebreak and start its background tasks.
 
@@ -234,6 +267,7 @@ def enable_failover(
     in the tiebreak. If there is no such site, the owner of the quorum disks among ``controls`` gets it.
     ``claims``, if given, replaces ``witness`` for the tiebreak's reads and writes of registers.
     ``busy_pairs``, if given, collects the names of the pairs whose disk watchdogs need ticks.
+    ``lacks_hosts`` returns True while hosts seem to reach only the peer, which then gets the head start.
     """
 
     def prepare_pair(pair: Pair) -> None:
@@ -271,6 +305,7 @@ def enable_failover(
             must_wait=must_wait,
             has_granted_lease=has_granted_lease,
             preferred_serial=preferred_serial,
+            lacks_hosts=lacks_hosts,
         )
     )
 

@@ -3,7 +3,7 @@
 Each array tries to write its serial number to the group's write-once register at the witness (compare-and-set). The
 array named in the register takes over; the other self-fences. The array of a quorum volume's owner, or else the P-VOL's
 array, has a head start, so it normally wins if both are alive. If the agreed arbiter is the P-VOL's array, that array
-wins without the witness.
+wins without the witness. At the witness, an array that no host reaches claims last (``host_reach``).
 
 Invariants:
 
@@ -25,6 +25,7 @@ from storage_model.pair.timeouts import (
     HANDSHAKE_TIMEOUT_SECONDS,
     LINK_FLAP_SECONDS,
     MAX_IO_HOLD_SECONDS,
+    NO_HOST_DELAY_SECONDS,
     P_VOL_HEAD_START_SECONDS,
     STARTUP_GRACE_SECONDS,
     TIEBREAK_RETRY_SECONDS,
@@ -62,7 +63,7 @@ class Tiebreak:
     ``on_reconnected`` to resync the writes that were in flight. If its disk has failed, it calls ``hand_over``
     instead. ``must_wait`` returns True while this array must not compete, and ``has_granted_lease`` while the peer may
     still hold a read lease. Both are consulted only while the link is down. ``preferred_serial`` returns the array that
-    gets the head start, or "" for the P-VOL's array.
+    gets the head start, or "" for the P-VOL's array. ``lacks_hosts`` returns True if hosts seem to reach only the peer.
     """
 
     def __init__(
@@ -78,6 +79,7 @@ class Tiebreak:
         must_wait: Callable[[], bool] = lambda: False,
         has_granted_lease: Callable[[], bool] = lambda: False,
         preferred_serial: Callable[[], str] = lambda: "",
+        lacks_hosts: Callable[[], bool] = lambda: False,
     ) -> None:
         self._replicas = replicas
         self._votes = votes
@@ -89,6 +91,7 @@ class Tiebreak:
         self._must_wait = must_wait
         self._has_granted_lease = has_granted_lease
         self._preferred_serial = preferred_serial
+        self._lacks_hosts = lacks_hosts
         self._task: Task[None] | None = None
         self._resolved = Event()  # wakes the held commands that are inside the write gate
         self._released = Event()  # wakes the other held commands
@@ -218,6 +221,8 @@ class Tiebreak:
                 connected = all(replica.is_connected for replica in ready)
                 linked = any(replica.link.is_up for replica in ready)
                 delay = (HANDSHAKE_TIMEOUT_SECONDS if linked else grace_seconds) + peer_head_start
+                if not linked and self._lacks_hosts() and _required_registers(ready):
+                    delay += NO_HOST_DELAY_SECONDS
                 is_waiting = disconnected_seconds < delay or (not linked and self._must_wait())
 
                 try:

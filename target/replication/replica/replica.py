@@ -70,6 +70,10 @@ async def _do_nothing() -> None:
     return
 
 
+async def _ping_nobody(nexus: ITNexus) -> bool:
+    return False
+
+
 LogWrite = Callable[[int, int, Buffer], AbstractAsyncContextManager[None]]
 """Logs a write, given its epoch, byte offset and data, so that a restart completes it if the block does not end."""
 
@@ -90,6 +94,8 @@ class ReplicaHooks:
     """Returns True if hosts may have paths to the peer that ALUA can distinguish from those to this array."""
     list_hosts: Callable[[], Collection[ITNexus]] = tuple
     """Returns the logged-in nexuses that have used or identified the volume."""
+    ping_host: Callable[[ITNexus], Awaitable[bool]] = _ping_nobody
+    """Returns True if the initiator of the nexus replies to a ping."""
     list_attachments: Callable[[], dict[str, str]] = dict
     """Returns the WWID that each host may have cached of the volume, by initiator name."""
     on_peer_attachments: Callable[[dict[str, str]], None] = lambda wwids: None

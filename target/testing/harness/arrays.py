@@ -1,18 +1,23 @@
 """An array or a shim as a child process that can be killed and restarted. [IO]"""
 
+import asyncio
 import signal
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 from urllib.parse import urlsplit
 
 from initiator_shim.initiator.transport import DEFAULT_ISID, IscsiSession
+from storage_model.pair.timeouts import STOP_MAX_WAIT_SECONDS
 from target.testing.harness.processes import READY_SECONDS, ROOT, ChildProcess, ProcessFailed
+from target.testing.harness.waiting import wait_until
 
 _STOP_SECONDS = 8.0
 """Time between SIGTERM and SIGKILL. An array first requests its initiators to log out."""
+_WAIT_MESSAGE = b"a second signal skips the wait"
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +126,28 @@ class ArrayProgram(Program):
     """``pairvol serve``."""
 
     subcommand = "serve"
+
+    async def stop(self) -> None:
+        """Shut the array down with SIGTERM, and send a second one if it begins to wait for its peer."""
+        skipping = asyncio.create_task(self._skip_wait(self._measure_log()))
+        try:
+            await super().stop()
+        finally:
+            skipping.cancel()
+
+    async def stop_service(self) -> None:
+        """Shut the array down as ``systemctl stop`` does, which includes its wait for a resync."""
+        self.process.send_signal(signal.SIGCONT)
+        await self.process.end(STOP_MAX_WAIT_SECONDS + _STOP_SECONDS)
+
+    def _measure_log(self) -> int:
+        return self.process.log.stat().st_size if self.running and self.process.log.exists() else 0
+
+    async def _skip_wait(self, log_offset: int) -> None:
+        with suppress(OSError), self.process.log.open("rb") as log:
+            log.seek(log_offset)
+            await wait_until(lambda: _WAIT_MESSAGE in log.read(), within=STOP_MAX_WAIT_SECONDS)
+            self.process.send_signal(signal.SIGTERM)
 
 
 class Shim(Program):

@@ -1,0 +1,170 @@
+"""The wait of a planned stop for the resyncs without which the peer could not take over. [C]
+
+Only a group that is in sync can be handed over. If the sites reboot in turn, the second one usually stops while the
+first is still catching up, and hosts would have no service until the second is back. The stopping array therefore keeps
+serving while at least one group with automatic failover depends on it, and can get in sync within
+``STOP_MAX_WAIT_SECONDS``. :meth:`PlannedStop._find_obstacle` lists the reasons why a group cannot.
+"""
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from math import inf
+
+from storage_model.errors import list_names
+from storage_model.options.sizes import format_bytes
+from storage_model.pair.replica_state import is_copy_target
+from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.timeouts import (
+    STOP_ESTIMATE_SECONDS,
+    STOP_LINK_WAIT_SECONDS,
+    STOP_MAX_WAIT_SECONDS,
+    STOP_STALL_SECONDS,
+)
+from target.replication.control.auto_resync import needs_operator
+from target.replication.control.control import PairControl
+from target.replication.data_path.status_report import count_bytes_to_copy
+from target.replication.replica import failover_state
+from target.replication.replica.replica import Replica
+from target.replication.replica.throttle import Clock, Sleep
+
+log = logging.getLogger("pairvol.array")
+
+_POLL_SECONDS = 0.1
+_REPORT_INTERVAL_SECONDS = 5.0
+
+
+class _CopyMeter:
+    """The progress of all awaited resyncs together, because they share the link and take turns. Times are monotonic."""
+
+    def __init__(self, now: float) -> None:
+        self.progressed_at = now
+        self.bytes_per_second = inf
+        """The mean speed since the set of copies last changed, or infinity until that is known."""
+        self._states: dict[Replica, PairState] = {}
+        self._fewest_bytes = 0
+        self._first_progress: tuple[float, int] | None = None  # its time, and the bytes that were then left
+
+    def update(self, replicas: Sequence[Replica], now: float) -> None:
+        """Take a sample of the connected ``replicas``."""
+        states = {replica: replica.state for replica in replicas}
+        left_bytes = sum(count_bytes_to_copy(each) for each in replicas if each.state is PairState.COPY)
+
+        # A copy that starts or ends changes the share of the others, so the measurement begins again.
+        if states != self._states:
+            self._states = states
+            self._fewest_bytes = left_bytes
+            self._first_progress = None
+            self.bytes_per_second = inf
+            self.progressed_at = now
+        if left_bytes >= self._fewest_bytes:
+            return
+
+        # The time before the first progress does not count, because a copy may begin with a long flush.
+        self._fewest_bytes = left_bytes
+        self.progressed_at = now
+        self._first_progress = self._first_progress or (now, left_bytes)
+        began_at, first_left_bytes = self._first_progress
+        if now - began_at >= STOP_ESTIMATE_SECONDS:
+            self.bytes_per_second = (first_left_bytes - left_bytes) / (now - began_at)
+
+
+class PlannedStop:
+    """One wait, which starts when the object is constructed. ``controls`` is the live mapping of all pairs, by name."""
+
+    def __init__(
+        self, controls: Mapping[str, PairControl], is_peer_stopping: Callable[[], bool], clock: Clock, sleep: Sleep
+    ) -> None:
+        self._controls = controls
+        self._is_peer_stopping = is_peer_stopping
+        self._clock = clock
+        self._sleep = sleep
+
+        self._deadline = clock() + STOP_MAX_WAIT_SECONDS
+        self._connected_at = clock()
+        self._meter = _CopyMeter(clock())
+
+    async def wait(self, report: Callable[[str], None]) -> None:
+        """Return when no group gains from a longer wait. ``report`` gets the progress as text, every few seconds."""
+        for group in dict.fromkeys(each.group for each in self._list_dependent()):
+            group.auto_resync.skip_backoff()
+
+        reported_at = -inf
+        while dependent := self._list_dependent():
+            if connected := [each.replica for each in dependent if each.replica.is_connected]:
+                self._connected_at = self._clock()
+            self._meter.update(connected, self._clock())
+
+            awaited: list[Replica] = []
+            obstacles: dict[str, list[Replica]] = {}
+            for replicas in _group_for_handover(dependent):
+                if reason := self._find_obstacle(replicas):
+                    obstacles.setdefault(reason, []).extend(replicas)
+                else:
+                    awaited += replicas
+            if not awaited:
+                _log_obstacles(obstacles)
+                return
+
+            if self._clock() - reported_at >= _REPORT_INTERVAL_SECONDS:
+                reported_at = self._clock()
+                progress = _describe_progress(awaited)
+                log.warning("stop: %s; hosts are served meanwhile, and a second signal skips the wait", progress)
+                report(progress)
+            await self._sleep(_POLL_SECONDS)
+
+    def _list_dependent(self) -> list[PairControl]:
+        return [each for each in self._controls.values() if _depends_on_this_array(each.replica)]
+
+    def _find_obstacle(self, replicas: Sequence[Replica]) -> str:
+        """Return the reason why ``replicas`` will not all be in sync by the deadline, or "" if they may be."""
+        peer = replicas[0].sites.peer
+        now = self._clock()
+
+        if self._is_peer_stopping():
+            return f"{peer} is stopping too"
+        if now - self._connected_at >= STOP_LINK_WAIT_SECONDS:
+            return f"{peer} is not connected"
+        if any(map(needs_operator, replicas)):
+            return "the resync needs an operator"
+        if now - self._meter.progressed_at >= STOP_STALL_SECONDS:
+            return f"the resync has made no progress for {STOP_STALL_SECONDS:g} s"
+        if now + sum(map(count_bytes_to_copy, replicas)) / self._meter.bytes_per_second >= self._deadline:
+            return f"the resync cannot finish within {STOP_MAX_WAIT_SECONDS:g} s"
+        return ""
+
+
+def _group_for_handover(controls: Sequence[PairControl]) -> list[list[Replica]]:
+    """Return the replicas that must be in sync together: the members of each group, and each joining pair alone."""
+    groups: dict[object, list[Replica]] = {}
+    for control in controls:
+        groups.setdefault(control.group if control.replica.is_member else control, []).append(control.replica)
+    return list(groups.values())
+
+
+def _depends_on_this_array(replica: Replica) -> bool:
+    """Return True for a pair with automatic failover that the peer could not serve if this array stopped now."""
+    if not replica.has_auto_failover:
+        return False
+    if replica.is_failover_ready and replica.group.is_partitioned:
+        return not replica.group.is_isolated  # the tiebreak may leave the pair to this array
+    if not replica.is_connected:
+        return failover_state.is_standalone(replica)
+    if replica.state not in (PairState.COPY, PairState.PSUE):
+        return False
+    return replica.role is PairRole.P_VOL or is_copy_target(replica.record, PairRole.P_VOL)
+
+
+def _describe_progress(replicas: Sequence[Replica]) -> str:
+    names = list_names([replica.identity.volume_name for replica in replicas])
+    peer = replicas[0].sites.peer
+    if not any(replica.is_connected for replica in replicas):
+        return f"waiting for {peer} to connect, so that it can take over {names}"
+
+    left = format_bytes(sum(map(count_bytes_to_copy, replicas)))
+    return f"waiting for the resync of {names} ({left} left), so that {peer} can take over"
+
+
+def _log_obstacles(obstacles: Mapping[str, Sequence[Replica]]) -> None:
+    for reason, replicas in obstacles.items():
+        names = list_names([replica.identity.volume_name for replica in replicas])
+        log.warning("stop: cannot hand over %s: %s; hosts must wait until this array is back", names, reason)

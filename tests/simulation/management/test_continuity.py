@@ -1,0 +1,262 @@
+"""A host's writes through planned stops and network faults, and what health reports of them, in virtual time."""
+
+import asyncio
+import time
+from collections.abc import Callable
+from functools import partial
+from unittest.mock import patch
+
+import pytest
+
+from storage_model.pair.timeouts import NO_HOST_DELAY_SECONDS, STOP_ESTIMATE_SECONDS, STOP_LINK_WAIT_SECONDS
+from target.api.health_report import Kind
+from target.health.monitor import SECOND_LOGIN_SECONDS
+from target.health.write_watch import REJECTION_SECONDS
+from target.replication.failover import planned_stop
+from target.replication.replica import failover_state
+from tests.simulation.management.steps import GOOD_DATA, NEW_DATA, Scenario, fill, has_data, query
+from tests.simulation.management.world import ADDRESSES, World
+from tests.simulation.management.writer import Writer
+
+Simulate = Callable[[Scenario], None]
+HOST = "iqn.2026-11.org.example:app"
+PASSIVE = "--active-passive --auto-failover"
+MODES = ["--active-active", PASSIVE]
+
+
+async def add_volume(world: World, mode: str = PASSIVE) -> None:
+    """Add the volume ``app``, with its primary at berlin."""
+    await world.must("pair swap db")
+    await world.must(f"volume add app 1M {mode}")
+    await world.must("pair wait app protected")
+
+
+async def start_host(world: World, options: str = "") -> Writer:
+    writer = Writer(world, await query(world, f"host add {HOST} --volume app {options}"))
+    writer.start()
+    await asyncio.sleep(2)
+    return writer
+
+
+def connect_host(world: World, site: str, *, is_connected: bool) -> None:
+    change = world.network.unblock if is_connected else world.network.block
+    change("host", ADDRESSES[site])
+    change(ADDRESSES[site], "host")
+
+
+# Planned stops
+
+
+async def stop_service(world: World, site: str) -> float:
+    """Stop an array as SIGTERM does, and return the seconds that it has waited for its peer."""
+    machine = world.sites[site]
+    assert machine.array.peer is not None
+    began = time.monotonic()
+    await machine.process.start(machine.array.peer.wait_for_resyncs(lambda progress: None))
+    seconds = time.monotonic() - began
+    await machine.stop()
+    return seconds
+
+
+async def leave_berlin_behind(world: World, mode: str = PASSIVE) -> None:
+    """Stop berlin, and write as much at paris as a resync copies in 16 s."""
+    await add_volume(world, mode)
+    assert await stop_service(world, "berlin") < 0.1
+    await world.must("pair throttle app 64K", "paris")
+    await fill(world, "app", GOOD_DATA, "paris")
+
+
+async def reboot_in_turn(mode: str, has_witness: bool, world: World) -> None:
+    await leave_berlin_behind(world, mode)
+    if not has_witness:
+        for address in ADDRESSES.values():
+            world.network.block(address, world.etcd.machine.name)
+    world.sites["berlin"].start()
+
+    stopping = asyncio.create_task(stop_service(world, "paris"))
+    await asyncio.sleep(2)
+    await fill(world, "app", NEW_DATA, "paris")
+    await stopping
+
+    assert await has_data(world, "app", NEW_DATA)
+    await fill(world, "app", GOOD_DATA)
+
+
+@pytest.mark.parametrize("has_witness", [True, False])
+@pytest.mark.parametrize("mode", MODES)
+def test_stop_serves_hosts_until_it_can_hand_over(simulate: Simulate, mode: str, has_witness: bool) -> None:
+    simulate(partial(reboot_in_turn, mode, has_witness))
+
+
+async def restart_repeatedly(world: World) -> None:
+    """Each resync in quick succession doubles the backoff before the next."""
+    await add_volume(world)
+    for _ in range(4):
+        await world.must("pair wait app protected")
+        await stop_service(world, "berlin")
+        await fill(world, "app", GOOD_DATA, "paris")
+        await world.sites["berlin"].start_and_wait()
+
+    assert await stop_service(world, "paris") < 2
+    await fill(world, "app", NEW_DATA)
+
+
+def test_stop_skips_the_backoff_of_the_resync(simulate: Simulate) -> None:
+    simulate(restart_repeatedly)
+
+
+async def absent_peer(world: World) -> None:
+    await leave_berlin_behind(world)
+    assert await stop_service(world, "paris") < STOP_LINK_WAIT_SECONDS + 1
+
+
+async def slow_copy(world: World) -> None:
+    await leave_berlin_behind(world)
+    await world.sites["berlin"].start_and_wait()
+    with patch.object(planned_stop, "STOP_MAX_WAIT_SECONDS", 11):  # no throttle makes 1 MiB take five minutes
+        assert await stop_service(world, "paris") < STOP_ESTIMATE_SECONDS + 3
+
+
+async def stopping_peer(world: World) -> None:
+    await leave_berlin_behind(world)
+    await world.sites["berlin"].start_and_wait()
+    assert max(await asyncio.gather(*(stop_service(world, site) for site in world.sites))) < 1
+
+
+async def copy_without_automatic_failover(world: World) -> None:
+    await world.must("pair wait db protected")
+    await world.must("pair split log")
+    await world.must("pair throttle log 64K")
+    await fill(world, "log", GOOD_DATA)
+    await world.must("pair resync log")
+    assert await stop_service(world, "berlin") < 0.1
+
+
+@pytest.mark.parametrize("scenario", [absent_peer, slow_copy, stopping_peer, copy_without_automatic_failover])
+def test_stop_does_not_wait_in_vain(simulate: Simulate, scenario: Scenario) -> None:
+    simulate(scenario)
+
+
+# The head start at the witness
+
+
+async def wait_for_winner(world: World) -> tuple[str, float]:
+    """Return the site that continues alone with the volume, and the seconds until it does."""
+    began = time.monotonic()
+    while time.monotonic() - began < 30:
+        await asyncio.sleep(0.05)
+        for site in world.sites.values():
+            assert site.array.peer is not None
+            if site.is_running and failover_state.is_standalone(site.array.peer.controls["app"].replica):
+                return site.name, time.monotonic() - began
+    raise AssertionError("no site continues")
+
+
+async def cut_link_and_hosts(mode: str, unreachable: tuple[str, ...], expected: str, world: World) -> None:
+    await add_volume(world, mode)
+    writer = await start_host(world)
+
+    for site in unreachable:
+        connect_host(world, site, is_connected=False)
+    world.set_connected("berlin", "paris", is_connected=False)
+    winner, _ = await wait_for_winner(world)
+    assert winner == expected
+
+    connect_host(world, winner, is_connected=True)
+    await writer.stop()
+    assert await writer.check("app") == "complete"
+
+
+@pytest.mark.parametrize(
+    ("unreachable", "winner"),
+    [(("berlin",), "paris"), (("paris",), "berlin"), ((), "berlin"), (("berlin", "paris"), "berlin")],
+)
+@pytest.mark.parametrize("mode", MODES)
+def test_primary_wins_unless_hosts_reach_only_the_secondary(
+    simulate: Simulate, mode: str, unreachable: tuple[str, ...], winner: str
+) -> None:
+    simulate(partial(cut_link_and_hosts, mode, unreachable, winner))
+
+
+async def kill_primary(has_host: bool, world: World) -> None:
+    await add_volume(world)
+    if has_host:
+        await start_host(world)
+
+    world.sites["berlin"].freeze(loses_power=False)()
+    _, seconds = await wait_for_winner(world)
+    assert seconds < NO_HOST_DELAY_SECONDS
+
+
+@pytest.mark.parametrize("has_host", [True, False])
+def test_failover_with_a_responding_host_or_without_hosts_is_not_delayed(simulate: Simulate, has_host: bool) -> None:
+    simulate(partial(kill_primary, has_host))
+
+
+# Health
+
+
+def count_reports(world: World, kind: Kind = Kind.HOST_CANNOT_WRITE) -> int:
+    """Return the number of findings of this kind at all running sites."""
+    reports = [site.array.health() for site in world.sites.values() if site.is_running]
+    return sum(finding.kind is kind and HOST in finding.text for each in reports for finding in each.findings)
+
+
+async def expect_no_report(world: World, seconds: float) -> None:
+    for _ in range(round(seconds)):
+        await asyncio.sleep(1)
+        assert count_reports(world) == 0
+
+
+async def lose_path_to_primary(world: World) -> None:
+    await add_volume(world)
+    await start_host(world)
+    await expect_no_report(world, REJECTION_SECONDS + 5)  # although it tries the secondary first for every other write
+
+    connect_host(world, "berlin", is_connected=False)
+    await expect_no_report(world, REJECTION_SECONDS - 1)
+    await asyncio.sleep(5)
+    assert count_reports(world) == 2
+    assert (await world.pairvol("health")).output.startswith(f"AT RISK: app: {HOST} cannot write")
+
+    connect_host(world, "berlin", is_connected=True)
+    await asyncio.sleep(5)
+    assert count_reports(world) == 0
+
+
+def test_host_is_reported_while_it_reaches_only_the_secondary(simulate: Simulate) -> None:
+    simulate(lose_path_to_primary)
+
+
+async def failover_and_return(world: World) -> None:
+    await add_volume(world)
+    await start_host(world)
+    await asyncio.sleep(REJECTION_SECONDS)
+
+    world.set_connected("berlin", "paris", is_connected=False)
+    await expect_no_report(world, REJECTION_SECONDS + 5)
+    world.set_connected("berlin", "paris", is_connected=True)
+    await expect_no_report(world, 10)
+
+
+async def read_only_host(world: World) -> None:
+    await add_volume(world)
+    await start_host(world, "--read-only")
+    await expect_no_report(world, REJECTION_SECONDS + 5)
+
+
+@pytest.mark.parametrize("scenario", [failover_and_return, read_only_host])
+def test_harmless_rejections_are_not_reported(simulate: Simulate, scenario: Scenario) -> None:
+    simulate(scenario)
+
+
+async def never_reach_secondary(world: World) -> None:
+    await add_volume(world)
+    connect_host(world, "paris", is_connected=False)
+    await start_host(world)
+    await expect_no_report(world, SECOND_LOGIN_SECONDS + 3)
+    assert count_reports(world, Kind.HOST_AT_ONE_SITE) == 2
+
+
+def test_host_without_a_path_to_the_secondary_is_reported(simulate: Simulate) -> None:
+    simulate(never_reach_secondary)
