@@ -13,26 +13,14 @@ import fcntl
 import os
 import signal
 import sys
-import syslog
 from collections.abc import Mapping
-from enum import IntEnum
-from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
 from initiator_shim.resource_agent import linux, ownership
 from initiator_shim.resource_agent.linux import LinuxDisk
+from initiator_shim.resource_agent.ocf import Agent, ExitStatus, fail, is_defended
 from initiator_shim.resource_agent.ownership import DiskError, NotOwner
-
-
-class ExitStatus(IntEnum):
-    """The OCF exit statuses that the agent uses."""
-
-    SUCCESS = 0
-    ERR_GENERIC = 1
-    ERR_UNIMPLEMENTED = 3
-    ERR_CONFIGURED = 6
-    NOT_RUNNING = 7
 
 
 class State(NamedTuple):
@@ -43,22 +31,18 @@ class State(NamedTuple):
     registered_nexuses: list[str]
 
 
-class Resource:
-    """One quorum disk and its data volumes, from the environment of an action. Actions raise NotOwner or DiskError."""
+class Quorum(Agent):
+    """One quorum disk and its data volumes."""
 
     def __init__(self, environment: Mapping[str, str]) -> None:
-        self._lun = environment.get("OCF_RESKEY_lun", "")
-        self._shim = environment.get("OCF_RESKEY_shim", "127.0.0.1:3261")
+        super().__init__("quorum", environment)
         self._maps = [Path(name) for name in environment.get("OCF_RESKEY_data", "").split()]
-        self._name = environment.get("OCF_RESOURCE_INSTANCE", "quorum")
-        self._state = Path(environment.get("HA_RSCTMP", "/run"), f"pairvol-{self._name}.state")
 
     def validate(self) -> ExitStatus:
-        """Check the parameters. The disks may be absent, because this node need not be logged in yet."""
-        if not self._lun.isdecimal():
-            return _fail(ExitStatus.ERR_CONFIGURED, "set lun to the quorum disk's LUN; see pairvol status")
+        if status := super().validate():
+            return status
         if {each.parent for each in self._maps} != {Path("/dev/mapper")}:
-            return _fail(ExitStatus.ERR_CONFIGURED, "set data to /dev/mapper/WWID of each data volume")
+            return fail(ExitStatus.ERR_CONFIGURED, "set data to /dev/mapper/WWID of each data volume")
         return ExitStatus.SUCCESS
 
     def start(self) -> ExitStatus:
@@ -112,14 +96,11 @@ class Resource:
 
     def stop(self) -> ExitStatus:
         """Stop renewing the quorum disk, and release it if it is reachable."""
-        if self._state.exists() and self._is_defended():
+        if is_defended(self._state):
             os.kill(self._read_state().defender_pid, signal.SIGKILL)
             with self._state.open() as state:
                 fcntl.flock(state, fcntl.LOCK_SH)  # the last RESERVE must not follow the RELEASE
-            try:
-                ownership.release(self._quorum)
-            except DiskError as error:
-                self._warn(f"cannot release the quorum disk: {error}; the next node will challenge it")
+            self._release()
         self._state.unlink(missing_ok=True)
 
         for multipath_map in self._maps:
@@ -130,19 +111,26 @@ class Resource:
                     linux.add_to_map(disk)
         return ExitStatus.SUCCESS
 
-    @cached_property
-    def _quorum(self) -> LinuxDisk:
-        return linux.find_disk(self._shim, self._lun)
-
     def _check_ownership(self) -> None:
-        if not self._is_defended():
+        if not is_defended(self._state):
             raise NotOwner("this node no longer renews the quorum disk; see journalctl -t pairvol-quorum")
         key = self._read_state().key
         for each in self._maps:
             try:
                 ownership.fence_others(self._quorum, linux.find_paths(each, self._quorum), key)
             except DiskError as error:
-                self._warn(f"cannot check the keys of {each}: {error}; continuing while the quorum disk is renewed")
+                if not self._has_key_at_primary(each):
+                    self._warn(f"cannot check the keys of {each}: {self._explain(error)}; continuing")
+
+    def _has_key_at_primary(self, multipath_map: Path) -> bool:
+        """Return True if this node can write to a data volume on any path. Raises NotOwner if it has been fenced."""
+        try:
+            state = self._read_state()
+            disks = linux.list_disks(multipath_map)
+            paths = [disk for disk in disks if disk.nexus in state.registered_nexuses and disk.is_online]
+        except (DiskError, OSError, ValueError):  # a disk has just disappeared, or the start has not saved its state
+            return False
+        return ownership.has_key_at_primary(str(multipath_map), paths, state.key)
 
     def _list_unregistered(self, multipath_map: Path) -> list[LinuxDisk]:
         """Return the paths that lack the key, except that through the shim, which only a start may register."""
@@ -183,19 +171,13 @@ class Resource:
             null = os.open(os.devnull, os.O_RDWR)
             for stream in (sys.stdin, sys.stdout, sys.stderr):
                 os.dup2(null, stream.fileno())
-            ownership.defend(self._quorum)
-        except DiskError as error:
-            self._warn(f"cannot renew the quorum disk: {error}; Pacemaker will stop the resources of this node")
+            fcntl.flock(os.open(self._disk_lock, os.O_CREAT, 0o600), fcntl.LOCK_SH)
+            ownership.defend(self._quorum, lambda: all(map(self._has_key_at_primary, self._maps)), self._warn)
+        except (NotOwner, DiskError) as error:
+            cause = self._explain(error)
+            self._warn(f"cannot renew the quorum disk: {cause}; Pacemaker will stop the resources of this node")
         finally:
             os._exit(1)
-
-    def _is_defended(self) -> bool:
-        with self._state.open() as state:
-            try:
-                fcntl.flock(state, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            except BlockingIOError:
-                return True
-        return False
 
     def _read_state(self) -> State:
         pid, key, *nexuses = self._state.read_text().split()
@@ -205,40 +187,10 @@ class Resource:
         with self._state.open("a") as state:
             state.writelines(f"{disk.nexus}\n" for disk in disks)
 
-    def _warn(self, text: str) -> None:
-        syslog.openlog("pairvol-quorum", facility=syslog.LOG_DAEMON)
-        syslog.syslog(syslog.LOG_WARNING, f"resource {self._name}: {text}")
-
-
-def _print_metadata() -> ExitStatus:
-    sys.stdout.write(Path(__file__).with_name("metadata.xml").read_text())
-    return ExitStatus.SUCCESS
-
-
-def _fail(status: ExitStatus, reason: str) -> ExitStatus:
-    sys.stderr.write(f"ocf-exit-reason:{reason}\n")  # crm_mon shows the text after this prefix
-    return status
-
 
 def main() -> ExitStatus:
     """Run the action that the first argument names."""
-    resource = Resource(os.environ)
-    actions = {
-        "start": resource.start,
-        "stop": resource.stop,
-        "monitor": resource.monitor,
-        "validate-all": resource.validate,
-        "meta-data": _print_metadata,
-    }
-
-    action = actions.get(" ".join(sys.argv[1:]))
-    if action is None:
-        return _fail(ExitStatus.ERR_UNIMPLEMENTED, f"give one of the actions {', '.join(actions)}")
-
-    try:
-        return action()
-    except (NotOwner, DiskError, OSError) as error:
-        return _fail(ExitStatus.ERR_GENERIC, str(error))
+    return Quorum(os.environ).run(" ".join(sys.argv[1:]))
 
 
 if __name__ == "__main__":

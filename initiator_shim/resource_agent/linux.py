@@ -7,12 +7,13 @@ import contextlib
 import ctypes
 import fcntl
 import os
+import socket
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from initiator_shim.resource_agent.ownership import DataVolume, DiskError, DiskReserved
+from initiator_shim.resource_agent.ownership import DataVolume, DiskError, DiskReserved, NoSession
 from storage_model.standards.scsi_sense_codes import SenseKey, format_sense
 from storage_model.standards.scsi_task import ScsiStatus
 
@@ -104,7 +105,7 @@ class LinuxDisk(NamedTuple):
         if header.status != ScsiStatus.GOOD:
             raise DiskError(f"SCSI status {header.status:02X}h at {self.path}")
         if header.host_status:
-            raise DiskError(f"the iSCSI session has failed (host status {header.host_status:02X}h) at {self.path}")
+            raise NoSession(f"the iSCSI session has failed (host status {header.host_status:02X}h) at {self.path}")
         return data.raw
 
     def reset(self) -> None:
@@ -119,20 +120,30 @@ class LinuxDisk(NamedTuple):
             finally:
                 os.close(descriptor)
         except OSError as error:
-            raise DiskError(f"check pairvol-shim.service and the login: {error.strerror}: {self.path}") from None
+            raise NoSession(f"{error.strerror}: {self.path}") from None
 
 
 def find_disk(portal: str, lun: str, by_path: Path = Path("/dev/disk/by-path")) -> LinuxDisk:
     """Return the disk at ``lun`` of the session with ``portal``, whatever its target name. Raises DiskError."""
     paths = list(by_path.glob(f"ip-{portal}-iscsi-*-lun-{lun}"))
     if not paths:
-        raise DiskError(f"this node has no LUN {lun} at {portal}; run the commands that pairvol host add prints")
+        raise NoSession(f"this node has no LUN {lun} at {portal}")
     if len(paths) > 1:
         raise DiskError(
             f"this node is logged in to several targets at {portal}; remove the old one with"
             f" iscsiadm -m node -T TARGET -p {portal} --logout, and again with -o delete"
         )
     return LinuxDisk(paths[0])
+
+
+def is_listening(portal: str) -> bool:
+    """Return True if a program accepts connections at ``portal``, which is HOST:PORT."""
+    host, _, port = portal.rpartition(":")
+    try:
+        socket.create_connection((host.strip("[]"), int(port)), timeout=1).close()
+    except (OSError, ValueError, OverflowError):
+        return False
+    return True
 
 
 def find_paths(multipath_map: Path, quorum: LinuxDisk) -> DataVolume:

@@ -13,19 +13,25 @@ A node can be paused between any two commands, and lose the quorum disk meanwhil
 4. A path that is registered after the mount carries no I/O until the node has then found the key still on its shim's
    path. Any later preemption removes the key from both paths.
 
+An owner whose own array is down cannot renew. It continues while it still has its key at the primary of each data
+volume. That needs no further rule: without the quorum disk it can neither register nor preempt, and any winner removes
+its key before it mounts.
+
 The layouts are packed here, because importing ``construct`` would double the cost of each monitor action.
 """
 
 import contextlib
 import struct
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple, Protocol
 
 RENEWAL_INTERVAL_SECONDS = 1.0
 """The arrays give an owner 4 s to answer a challenge."""
 RENEWAL_TIMEOUT_SECONDS = 15.0
 """The time without a renewal after which a node gives up. It covers a restart of the shim, and is not a lease."""
+MIN_FAILED_RENEWALS = 3
+"""The number of failures that this time must include, because one RESERVE to a frozen array can take all of it."""
 CHALLENGE_SECONDS = (5.0, 1.0, 2.0, 2.0)
 """The pause before each RESERVE that follows the reset. The first outlasts the owner's 4 s."""
 
@@ -52,6 +58,10 @@ class DiskError(Exception):
 
 class DiskReserved(DiskError):
     """A command has failed with RESERVATION CONFLICT."""
+
+
+class NoSession(DiskError):
+    """A disk is missing or offline, because the node has no iSCSI session for it."""
 
 
 class NotOwner(Exception):
@@ -141,20 +151,52 @@ def _read_port_group(path: DiskPath) -> int:
     raise DiskError("a disk at the shim's address reports no target port group; check the parameters shim and data")
 
 
-def defend(quorum: DiskPath) -> None:
-    """Renew the quorum disk until that has failed for ``RENEWAL_TIMEOUT_SECONDS``, and then raise the last DiskError.
+def defend(quorum: DiskPath, can_write: Callable[[], bool], log: Callable[[str], None]) -> None:
+    """Renew the quorum disk until this node must stop. Then raise the last DiskError, or NotOwner from ``can_write``.
 
+    The node must stop if, for ``RENEWAL_TIMEOUT_SECONDS``, it has neither renewed the disk nor been able to write.
     One conflict is not a loss, because the shim also returns one if it cannot reach its array in time.
     """
-    renewed = time.monotonic()
+    confirmed_at = time.monotonic()
+    failures = 0
+    has_disk = True
     while True:
         time.sleep(RENEWAL_INTERVAL_SECONDS)
         try:
             quorum.execute(_RESERVE_6)
-            renewed = time.monotonic()
+        except DiskError as error:
+            if not can_write():
+                failures += 1
+                if failures >= MIN_FAILED_RENEWALS and time.monotonic() - confirmed_at > RENEWAL_TIMEOUT_SECONDS:
+                    raise
+                continue
+            if has_disk:
+                log(f"cannot renew the quorum disk: {error}; continuing while the data volumes have this node's key")
+            has_disk = False
+        else:
+            if not has_disk:
+                log("this node has won the quorum disk back")
+            has_disk = True
+
+        confirmed_at = time.monotonic()
+        failures = 0
+
+
+def has_key_at_primary(name: str, paths: Iterable[DiskPath], key: int) -> bool:
+    """Return True if one of ``paths`` leads to the primary of the volume ``name``, and still has ``key``.
+
+    The node must have registered each of ``paths``. Raises NotOwner if the key has been removed since.
+    """
+    for path in paths:
+        try:
+            if _is_at_primary(path):
+                _reserve_out(path, _RESERVE, key, 0)  # changes nothing, but is refused unless this path has the key
+                return True
+        except DiskReserved:
+            raise NotOwner(f"another node has fenced this one from {name}") from None
         except DiskError:
-            if time.monotonic() - renewed > RENEWAL_TIMEOUT_SECONDS:
-                raise
+            continue
+    return False
 
 
 def release(quorum: DiskPath) -> None:

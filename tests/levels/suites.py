@@ -38,7 +38,11 @@ class Suite(StrEnum):
 _CLUSTER = "tests/system/clusters/test_pacemaker_quorum.py::TestWithWitness"
 PREFIXES = {
     Suite.FAILOVER: (f"{_CLUSTER}::test_loss_of_the_owners_site",),
-    Suite.FAULTS: (f"{_CLUSTER}::test_basic_fault",),
+    Suite.FAULTS: (
+        f"{_CLUSTER}::test_return_of_the_heartbeat",
+        f"{_CLUSTER}::test_basic_fault",
+        f"{_CLUSTER}::test_thawed_owner",
+    ),
     Suite.HOSTS: (
         "tests/system/linux/test_initiator.py::test_discovery",
         "tests/system/linux/test_initiator.py::test_login[mutual CHAP",

@@ -27,11 +27,12 @@ from target.cli.systemd import SHIM_SERVICE, install_file
 _LOCAL_ARRAY = Address("127.0.0.1", ISCSI_PORT)
 _SERVICE_TOKEN = Path("/etc/pairvol/shim.token")
 _SERVICE_SETTINGS = Path("/etc/systemd/system/pairvol-shim.service.d/10-token.conf")
-_RESOURCE_AGENT = Path("/usr/lib/ocf/resource.d/pairvol/quorum")
+_AGENT_DIRECTORY = Path("/usr/lib/ocf/resource.d/pairvol")
+_AGENT_MODULES = {"quorum": "initiator_shim.resource_agent", "challenge": "initiator_shim.resource_agent.challenge"}
 
 _EPILOG = """\
 pairvol host add prints this command with its token, and the login through the shim. An array with hand-written access
-rules needs no token, but --array and any CHAP options. --systemd also installs Pacemaker's ocf:pairvol:quorum.
+rules needs no token, but --array and any CHAP options. --systemd also installs the resource agents for Pacemaker.
 
 Point the host's iSCSI initiator at --listen instead of the array. All commands pass through unchanged, except that a
 RESERVE of a quorum volume is arbitrated between the two arrays: at most one host across both sites gets GOOD, and
@@ -133,8 +134,9 @@ def _install_service(config: ShimConfig, *, is_quiet: bool) -> None:
 
     has_new_token = install_file(_SERVICE_TOKEN, config.token.encode(), mode=0o600)
     has_new_settings = install_file(_SERVICE_SETTINGS, _render_settings(config, is_quiet=is_quiet))
-    launcher = f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -I -m initiator_shim.resource_agent "$@"\n'
-    install_file(_RESOURCE_AGENT, launcher, mode=0o755)
+    for name, module in _AGENT_MODULES.items():
+        launcher = f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -I -m {module} "$@"\n'
+        install_file(_AGENT_DIRECTORY / name, launcher, mode=0o755)
 
     SHIM_SERVICE.start(should_restart=has_new_token or has_new_settings)
     print(f"{SHIM_SERVICE.name}.service is running: {config.token.host} can log in at {config.listen}")

@@ -178,9 +178,12 @@ class Node:
             await self._send(self._near, QUORUM_LUN, RELEASE)
 
     async def _defend(self) -> None:
-        """Renew the quorum disk until renewals have failed for too long or the service ends."""
+        """Renew the quorum disk until the service ends, or until the node has neither renewed nor written for long."""
         while self.is_serving and self._cluster.is_enabled.is_set():
-            if not await self._reserve() and time.monotonic() - self.succeeded_at[QUORUM_LUN] > RENEWAL_TIMEOUT_SECONDS:
+            has_renewed = await self._reserve()
+            written_at = min((self.succeeded_at[lun] for lun in self._cluster.data_luns), default=-inf)
+            confirmed_at = max(self.succeeded_at[QUORUM_LUN], written_at)
+            if not has_renewed and time.monotonic() - confirmed_at > RENEWAL_TIMEOUT_SECONDS:
                 break
             await self._pause()
         self.is_serving = False

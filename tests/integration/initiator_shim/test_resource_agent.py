@@ -2,9 +2,12 @@
 
 import asyncio
 import itertools
+import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
 from xml.etree import ElementTree
 
 import pytest
@@ -16,7 +19,8 @@ from initiator_shim.resource_agent.ownership import DataVolume, DiskError, DiskR
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, run_module
 from target.testing.harness.arrays import Program
 from target.testing.harness.waiting import wait_until
-from tests.support.quorum_sites import QUORUM_LUN, QuorumHost, quorum_sites
+from tests.support.health_waits import wait_for_output
+from tests.support.quorum_sites import QUORUM_LUN, QuorumHost, QuorumSites, quorum_sites
 from tests.support.shims import GOOD, RESERVATION_CONFLICT, RESERVE_6
 
 AGENT = "initiator_shim.resource_agent"
@@ -86,6 +90,9 @@ class Node:
     def monitor(self) -> None:
         ownership.fence_others(*self._find_disks(), self._key)
 
+    def has_key_at_other_site(self) -> bool:
+        return ownership.has_key_at_primary("data", self._find_disks()[1].other_paths, self._key)
+
     def write(self) -> list[int]:
         """Return the status of a write through the shim, and of one at the other site."""
         return [device.send(WRITE_10, write=bytes(512)).status for device in self._devices[1:]]
@@ -104,13 +111,18 @@ def make_pause(position: int, loser: Node, winner: Node) -> Callable[[], None]:
 
 
 @pytest.fixture
-async def nodes(tmp_path: Path) -> AsyncIterator[tuple[Node, Node]]:
-    async with quorum_sites(tmp_path) as lab:
-        await lab.run("volume add data 1M --active-passive --group quorum")
-        host1 = await lab.add_host("node1", "berlin", "--group quorum")
-        host2 = await lab.add_host("node2", "paris", "--group quorum")
-        with ExitStack() as stack:
-            yield Node(host1, lab.sites.paris, stack), Node(host2, lab.sites.berlin, stack)
+async def lab(tmp_path: Path) -> AsyncIterator[QuorumSites]:
+    async with quorum_sites(tmp_path) as sites:
+        yield sites
+
+
+@pytest.fixture
+async def nodes(lab: QuorumSites) -> AsyncIterator[tuple[Node, Node]]:
+    await lab.run("volume add data 1M --active-passive --group quorum")
+    host1 = await lab.add_host("node1", "berlin", "--group quorum")
+    host2 = await lab.add_host("node2", "paris", "--group quorum")
+    with ExitStack() as stack:
+        yield Node(host1, lab.sites.paris, stack), Node(host2, lab.sites.berlin, stack)
 
 
 @pytest.mark.slow
@@ -199,6 +211,46 @@ async def test_node_that_is_paused_while_it_registers_a_returning_path_stays_fen
             await asyncio.to_thread(loser.register_other_site, make_pause(position, loser, winner))
         assert loser.write() == FENCED
         assert winner.write()[0] == GOOD
+
+
+async def test_owner_outlives_its_array_until_another_node_wins(lab: QuorumSites, nodes: tuple[Node, Node]) -> None:
+    owner, standby = nodes
+    owner.challenge()
+    owner.acquire()
+    assert not owner.has_key_at_other_site()  # so that a stopped shim still moves the service
+
+    await lab.sites.berlin.stop()
+    assert owner.has_key_at_other_site()
+    await wait_for_output(lambda: lab.sites.cli("paris", "status"), "node1 +berlin +owner", "node1 continues through")
+
+    standby.challenge()
+    standby.acquire_without_other_site()
+    with pytest.raises(NotOwner, match="fenced"):
+        owner.has_key_at_other_site()
+    await wait_for_output(lambda: lab.sites.cli("paris", "status"), "node1 +berlin +standby")
+
+
+def test_defender_gives_up_15_s_after_it_could_last_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    slept: list[float] = []
+    monkeypatch.setattr(ownership, "time", SimpleNamespace(sleep=slept.append, monotonic=lambda: sum(slept)))
+    quorum = Mock(execute=Mock(side_effect=DiskError("offline")))
+    logged: list[str] = []
+
+    with pytest.raises(DiskError):
+        ownership.defend(quorum, lambda: sum(slept) < 100, logged.append)
+
+    assert sum(slept) == 100 + ownership.RENEWAL_TIMEOUT_SECONDS
+    assert len(logged) == 1
+
+
+@pytest.mark.parametrize("module", [AGENT, f"{AGENT}.challenge"])
+async def test_missing_disk_is_not_blamed_on_a_running_shim(tmp_path: Path, module: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as shim:
+        parameters = "lun=0", "data=/dev/mapper/a", f"shim=127.0.0.1:{shim.getsockname()[1]}"
+        variables = [f"OCF_RESKEY_{each}" for each in parameters]
+        result = await run_module(module, "start", wrapper=["env", f"HA_RSCTMP={tmp_path}", *variables])
+    assert result.status == 1
+    assert "array is down" in result.error and "shim" not in result.error
 
 
 @pytest.mark.parametrize(

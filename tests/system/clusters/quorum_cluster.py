@@ -6,7 +6,7 @@ import shlex
 import sys
 import time
 import uuid
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
@@ -15,11 +15,14 @@ from tests.support.pages import page
 from tests.system.clusters.cluster import GUEST_SCRIPTS
 from tests.system.clusters.records import Acknowledged, Disruption, active, measure, parse, parse_starts
 from tests.system.clusters.sites import SITE_NAMES, SITES, ClusterSites
+from tests.system.linux.debian_testing import debian_testing
 from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import GuestFiles, guest_files, run_tool
 from tests.system.linux.guide_machines import PLACEHOLDERS, Command, list_commands, make_setup_script
 
 RECOVERY_SECONDS = 300.0
+LONG_FAULT_SECONDS = 40
+"""Longer than a held command (20 s) and the agent's timeout for a renewal (15 s) together."""
 POLL_SECONDS = 3.0
 """Interval between the polls that run a command in a guest."""
 _NODE_PACKAGES = (
@@ -29,10 +32,18 @@ _NODE_PACKAGES = (
     *("systemd", "dbus", "udev", "kmod", "iproute2", "procps", "e2fsprogs", "sg3-utils", "libxml2-utils"),
 )
 
+Report = Callable[[str, object], None]
+"""pytest's ``record_property``, whose names and values are printed at the end of the run."""
+
 
 def node_files() -> AbstractContextManager[GuestFiles]:
     """Return a context with the files of a ``Node``, which are downloaded if needed."""
     return guest_files(_NODE_PACKAGES, "pacemaker-node")
+
+
+def newest_node_files(*, in_qemu: bool = False) -> AbstractContextManager[GuestFiles]:
+    """Like :func:`node_files`, but with Debian testing, which has Pacemaker 3."""
+    return debian_testing(_NODE_PACKAGES, "pacemaker-3-node", in_qemu=in_qemu)
 
 
 class EmptySites(ClusterSites):
@@ -171,7 +182,6 @@ class QuorumCluster:
         match shlex.split(text):
             case ["systemctl", "stop", "pairvol"]:
                 await self.sites.stop_array(site)
-                await self.until_writing(self.nodes[1 - site])
             case ["systemctl", "start", "pairvol"]:
                 await self.sites.start_array(site)
             case ["pairvol", "health"]:  # its exit status is the verdict, which the page also shows
@@ -228,10 +238,12 @@ def _exchange_sites(command: Command) -> Command:
 
 
 @asynccontextmanager
-async def nodes_with_storage(directory: Path, kind: type[EmptySites]) -> AsyncIterator[QuorumCluster]:
+async def nodes_with_storage(
+    directory: Path, kind: type[EmptySites], system: AbstractContextManager[GuestFiles]
+) -> AsyncIterator[QuorumCluster]:
     """Yield a cluster whose nodes have their disks, but do not run Pacemaker yet."""
     async with AsyncExitStack() as stack:
-        files = stack.enter_context(node_files())
+        files = stack.enter_context(system)
         sites = await kind.start(directory)
         stack.push_async_callback(sites.stop)
         cluster = QuorumCluster(sites, [Node(site, files, sites) for site in SITES])

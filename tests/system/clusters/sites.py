@@ -135,7 +135,7 @@ class ClusterSites(GuideMachines):
         await self._arrays[site].start()
 
     async def stop_array(self, site: int) -> None:
-        await self._arrays[site].stop()
+        await self._arrays[site].stop_service()
 
     async def kill_array(self, site: int) -> None:
         await self._arrays[site].kill()

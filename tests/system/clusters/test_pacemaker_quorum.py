@@ -16,13 +16,19 @@ from contextlib import asynccontextmanager
 import pytest
 import pytest_asyncio
 
+from initiator_shim.resource_agent.ownership import RENEWAL_TIMEOUT_SECONDS
 from target.testing.harness.waiting import wait_until
+from tests.support.health_waits import wait_for_output
 from tests.system.clusters.quorum_cluster import (
+    LONG_FAULT_SECONDS,
     RECOVERY_SECONDS,
     EmptySites,
     Node,
     QuorumCluster,
+    Report,
     SitesWithoutWitness,
+    newest_node_files,
+    node_files,
     nodes_with_storage,
 )
 from tests.system.clusters.records import Disruption, missing, twice
@@ -37,27 +43,27 @@ ownership.acquire = lambda quorum, volume, key: volume.other_paths
 ownership.fence_others = lambda *_: None
 raise SystemExit(__main__.main())
 """
-LOST_CHALLENGE = re.compile(r"Result of start operation for quorum on .*another node defends")
-FAILED_START = re.compile(r"Result of start operation for \w+ on \w+: (?!ok)")
+LOST_CHALLENGE = re.compile(r"Result of start operation for challenge on .*another node defends")
+FAILED_START = re.compile(r"Result of start operation for \w+ on \w+: (?!ok|OK)")
 DISTURBANCE = re.compile(r"Result of stop operation|shop.service|I/O error,? (on )?dev dm-|EXT4-fs error")
-LONG_FAULT_SECONDS = 40
-"""Longer than a held command (20 s) and the agent's timeout for a renewal (15 s) together."""
 OPEN_ISCSI_LOGIN_SECONDS = 140
 """Longer than open-iscsi tries to log in by default."""
+MAX_PAUSE_SECONDS = 8
+MAX_FREEZE_PAUSE_SECONDS = 20
+"""open-iscsi needs up to 10 s to notice a silent target, and multipath 5 s more to give up its path."""
 SG_RESERVATION_CONFLICT = "24"
 SG_UNIT_ATTENTION = "6"
 
 Fault = Callable[[QuorumCluster, Node, Node], Awaitable[None]]
 """A function that injects a fault, checks which node continues, and ends the fault. It gets the owner and standby."""
-Report = Callable[[str, object], None]
-"""pytest's ``record_property``, whose names and values are printed at the end of the run."""
 
 
 @pytest_asyncio.fixture(scope="class", loop_scope="module")
 async def cluster(
     require_root: None, request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[QuorumCluster]:
-    async with nodes_with_storage(tmp_path_factory.mktemp("pcmk"), request.cls.sites) as started:
+    system = newest_node_files() if request.cls is TestWithPacemaker3 else node_files()
+    async with nodes_with_storage(tmp_path_factory.mktemp("pcmk"), request.cls.sites, system) as started:
         yield started
 
 
@@ -119,6 +125,17 @@ async def cut_heartbeat(cluster: QuorumCluster, owner: Node, standby: Node) -> N
         assert standby.acknowledged() == before
 
 
+def cut_heartbeat_for(seconds: int) -> Fault:
+    """Return a cut of this length. A short one ends while the standby is challenging the owner."""
+
+    async def fault(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+        async with heartbeat_cut(cluster):
+            await asyncio.sleep(seconds)
+
+    fault.__name__ = f"cut_heartbeat_for_{seconds}_s"
+    return fault
+
+
 async def kill_owner(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
     await owner.kill()
     await cluster.until_writing(standby)
@@ -162,7 +179,7 @@ async def undisturbed(cluster: QuorumCluster, owner: Node, seconds: float = LONG
     await cluster.until_writing(owner, seconds=seconds)
 
     await cluster.repair()
-    await cluster.sites.until_whole()
+    await wait_for_output(lambda: cluster.sites.run(0, "health"), f"owned by \\S+:{owner.name}", status=0)
     await until_registered(cluster, owner)
     await cluster.until_writing(owner)
     assert not DISTURBANCE.search(owner.journal, start)
@@ -212,18 +229,47 @@ async def expect_failover(cluster: QuorumCluster, survivor: Node) -> None:
 
 
 async def stop_owners_array(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
-    await cluster.sites.stop_array(owner.site)
-    await expect_failover(cluster, standby)
+    async with undisturbed(cluster, owner):
+        await cluster.sites.stop_array(owner.site)
 
 
 async def kill_owners_array(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
-    await cluster.sites.kill_array(owner.site)
-    await expect_failover(cluster, standby)
+    async with undisturbed(cluster, owner, seconds=0):
+        await cluster.sites.kill_array(owner.site)
+        await cluster.until_writing(owner, seconds=LONG_FAULT_SECONDS)
+        assert re.search(rf"{owner.name} +\w+ +owner", (await cluster.sites.run(standby.site, "status")).output)
 
 
 async def freeze_owners_array(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
-    cluster.sites.freeze_array(owner.site)
-    await expect_failover(cluster, standby)
+    async with undisturbed(cluster, owner):
+        cluster.sites.freeze_array(owner.site)
+
+
+async def reboot_in_turn(cluster: QuorumCluster, owner: Node, first_site: int) -> None:
+    """Stop the second array as soon as the first is ready again."""
+    async with undisturbed(cluster, owner, seconds=RENEWAL_TIMEOUT_SECONDS + 5):
+        await cluster.sites.stop_array(first_site)
+        await cluster.until_writing(owner, seconds=10)
+        await cluster.sites.start_array(first_site)
+        await cluster.sites.stop_array(1 - first_site)
+
+
+async def reboot_owners_array_first(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    await reboot_in_turn(cluster, owner, owner.site)
+
+
+async def reboot_standbys_array_first(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    await reboot_in_turn(cluster, owner, standby.site)
+
+
+async def cut_heartbeat_without_owners_array(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    """The owner cannot defend the quorum disk, so the standby wins it, and must fence a node that is writing."""
+    await cluster.sites.kill_array(owner.site)
+    await cluster.until_writing(owner, seconds=RENEWAL_TIMEOUT_SECONDS)
+    async with heartbeat_cut(cluster):
+        await cluster.until_writing(standby)
+        await owner.until("! grep -q /srv/shop /proc/mounts")
+    await cluster.repair()
 
 
 async def lose_owners_site(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
@@ -261,13 +307,27 @@ async def move_service(cluster: QuorumCluster, owner: Node, standby: Node) -> No
 
 
 async def maintain_owners_array(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
-    await cluster.follow("Maintain or upgrade an array", as_node1=owner)
-    await cluster.until_writing(standby)
+    async with undisturbed(cluster, owner, seconds=0):
+        await cluster.follow("Maintain or upgrade an array", as_node1=owner)
 
 
 async def maintain_standbys_array(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
     async with undisturbed(cluster, owner, seconds=0):
         await cluster.follow("Maintain or upgrade an array", as_node1=standby)
+
+
+async def upgrade_owner(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    await cluster.follow("Upgrade a node", as_node1=owner)
+    await cluster.until_writing(standby)
+
+
+BASIC_FAULTS = [kill_owners_array, reboot_owners_array_first, cut_link, cut_heartbeat_for(15)]
+"""The faults of the release check that must not restart the service."""
+FURTHER_FAULTS = [
+    *[stop_owners_array, freeze_owners_array, reboot_standbys_array_first],
+    *[stop_standbys_array, kill_standbys_array, freeze_standbys_array],
+    *map(cut_heartbeat_for, (10, 20, 45)),
+]
 
 
 async def check_fault(cluster: QuorumCluster, fault: Fault, report: Report) -> Disruption:
@@ -291,6 +351,33 @@ async def check_fault(cluster: QuorumCluster, fault: Fault, report: Report) -> D
     return disruption
 
 
+async def check_continuity(cluster: QuorumCluster, fault: Fault, report: Report) -> None:
+    """Run a fault through which the service must keep running."""
+    disruption = await check_fault(cluster, fault, report)
+    limit = MAX_FREEZE_PAUSE_SECONDS if fault is freeze_owners_array else MAX_PAUSE_SECONDS
+    assert disruption.restarts == 0
+    assert max(disruption.outage_seconds, default=0) <= limit
+
+
+async def check_plans(cluster: QuorumCluster) -> None:
+    """Check what Pacemaker would do in each state in which the heartbeat can return, whatever the timing."""
+    if not cluster.acknowledged():
+        await cluster.set_up_cluster()
+    owner, standby = await cluster.until_whole()
+
+    async def plan(**start_statuses: int) -> list[tuple[str, str, str]]:
+        starts = " ".join(f"-i {name}_start_0@{standby.name}={status}" for name, status in start_statuses.items())
+        output = await owner.run(f"crm_simulate --live-check --simulate {starts}")
+        return re.findall(r"Resource action: (\w+) +(start|stop) on (\w+)", output)
+
+    for status in (0, 1):
+        assert await plan(challenge=status) == [("challenge", "stop", standby.name)]
+
+    # If both nodes have the service, the one that keeps it must fence the other again before it mounts.
+    actions = await plan(challenge=0, quorum=0, files=0, server=0)
+    assert [name for name, action, _ in actions if action == "start"] == ["quorum", "files", "server"]
+
+
 class TestWithWitness:
     sites = EmptySites
 
@@ -299,6 +386,7 @@ class TestWithWitness:
         agent = "--class ocf --provider pairvol --agent quorum"
         await cluster.nodes[0].run(f"crm_resource --validate {agent} --option lun=0 --option {data}")
         await cluster.nodes[0].run(f"ocf-tester -n quorum -o lun=0 -o {data} {AGENT}")
+        await cluster.nodes[0].run(f"ocf-tester -n challenge -o lun=0 {AGENT.replace('quorum', 'challenge')}")
 
     async def test_node_that_has_the_data_mounted_does_not_start(self, cluster: QuorumCluster) -> None:
         data = f"/dev/mapper/{cluster.wwid}"
@@ -313,25 +401,58 @@ class TestWithWitness:
         assert disruption.outage_seconds
         assert disruption.restarts == 1
 
-    @pytest.mark.parametrize("fault", [kill_owners_array, cut_link, cut_heartbeat, thaw_owner_without_heartbeat])
-    async def test_basic_fault_loses_no_record(
+    async def test_return_of_the_heartbeat_is_planned_safely(self, cluster: QuorumCluster) -> None:
+        await check_plans(cluster)
+
+    @pytest.mark.parametrize("fault", BASIC_FAULTS)
+    async def test_basic_fault_restarts_nothing(
         self, cluster: QuorumCluster, fault: Fault, record_property: Report
     ) -> None:
-        await check_fault(cluster, fault, record_property)
+        await check_continuity(cluster, fault, record_property)
+
+    async def test_thawed_owner_stays_fenced(self, cluster: QuorumCluster, record_property: Report) -> None:
+        await check_fault(cluster, thaw_owner_without_heartbeat, record_property)
+
+    @pytest.mark.parametrize(
+        "fault",
+        [
+            *FURTHER_FAULTS,
+            cut_heartbeat,
+            maintain_owners_array,
+            maintain_standbys_array,
+            lose_witness,
+            lose_standbys_site,
+        ],
+    )
+    async def test_fault_restarts_nothing(self, cluster: QuorumCluster, fault: Fault, record_property: Report) -> None:
+        await check_continuity(cluster, fault, record_property)
 
     @pytest.mark.parametrize(
         "fault",
         [
             *[lose_owners_site] * 2,
             move_service,  # the failback
-            *[stop_owners_array, freeze_owners_array],
+            cut_heartbeat_without_owners_array,
             kill_shim,  # multipath then tries the path that has just returned
-            *[boot_before_array, maintain_owners_array, maintain_standbys_array],
-            *[stop_standbys_array, kill_standbys_array, freeze_standbys_array],
-            *[lose_witness, lose_standbys_site],
+            *[boot_before_array, upgrade_owner],
             *[kill_owner, freeze_and_thaw_owner, stop_shim],
         ],
     )
+    async def test_fault_loses_no_record(self, cluster: QuorumCluster, fault: Fault, record_property: Report) -> None:
+        await check_fault(cluster, fault, record_property)
+
+
+class TestWithPacemaker3:
+    sites = EmptySites
+
+    async def test_return_of_the_heartbeat_is_planned_safely(self, cluster: QuorumCluster) -> None:
+        await check_plans(cluster)
+
+    @pytest.mark.parametrize("fault", [*BASIC_FAULTS, *FURTHER_FAULTS])
+    async def test_fault_restarts_nothing(self, cluster: QuorumCluster, fault: Fault, record_property: Report) -> None:
+        await check_continuity(cluster, fault, record_property)
+
+    @pytest.mark.parametrize("fault", [move_service, lose_owners_site])
     async def test_fault_loses_no_record(self, cluster: QuorumCluster, fault: Fault, record_property: Report) -> None:
         await check_fault(cluster, fault, record_property)
 
@@ -341,10 +462,20 @@ class TestWithoutWitness:
 
     @pytest.mark.parametrize(
         "fault",
-        [stop_owners_array, stop_standbys_array, kill_standbys_array, freeze_standbys_array, cut_link, force_takeover],
+        [
+            stop_owners_array,
+            reboot_owners_array_first,
+            stop_standbys_array,
+            kill_standbys_array,
+            freeze_standbys_array,
+            cut_link,
+        ],
     )
-    async def test_fault_loses_no_record(self, cluster: QuorumCluster, fault: Fault, record_property: Report) -> None:
-        await check_fault(cluster, fault, record_property)
+    async def test_fault_restarts_nothing(self, cluster: QuorumCluster, fault: Fault, record_property: Report) -> None:
+        await check_continuity(cluster, fault, record_property)
+
+    async def test_forced_takeover_loses_no_record(self, cluster: QuorumCluster, record_property: Report) -> None:
+        await check_fault(cluster, force_takeover, record_property)
 
 
 class TestMutant:

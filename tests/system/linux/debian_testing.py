@@ -51,10 +51,10 @@ find . | busybox cpio -o -H newc >/boot/initramfs
 
 
 @contextmanager
-def debian_testing(packages: Sequence[str], *, in_qemu: bool) -> Iterator[GuestFiles]:
+def debian_testing(packages: Sequence[str], name: str = "testing-guest", *, in_qemu: bool) -> Iterator[GuestFiles]:
     """Yield the files of a guest with these additional packages, downloading them (250 MB) if needed."""
     wanted = (*_BASE_PACKAGES, *packages)
-    with cached("testing-guest", wanted, lambda home: _fetch(home, wanted)) as root:
+    with cached(name, wanted, lambda home: _fetch(home, wanted)) as root:
         if in_qemu:
             yield GuestFiles(root / "boot/vmlinuz", root / "usr/lib/modules", root, is_complete=True, qemu=_qemu(root))
             return

@@ -77,8 +77,8 @@ class ArrayMachine:
     async def run(self, command: str) -> tuple[int, str]:
         """Run a shell command, and return its exit status and its output."""
         if service := _SERVICE.fullmatch(command):
-            if service[1] in ("restart", "stop"):
-                await self.array.stop()
+            if service[1] in ("restart", "stop") and self.array.running:
+                await self.array.stop_service()
             if service[1] != "stop":
                 self._use_file()
                 await self.array.start()

@@ -2,9 +2,10 @@
 set -eu
 
 # The work of the maintainer scripts of Debian's packages, which are only unpacked.
+systemd-sysusers
 systemd-sysusers --inline 'g haclient -' 'u hacluster -:haclient - /var/lib/pacemaker'
 install -d -o hacluster -g haclient /var/log/pacemaker /var/lib/pacemaker{,/cib,/pengine,/blackbox,/cores}
-mkdir -p /var/log/corosync /var/log/crmsh /var/lib/corosync
+mkdir -p /usr/local/bin /var/log/corosync /var/log/crmsh /var/lib/corosync
 echo "InitiatorName=iqn.1993-08.org.debian:node$NUMBER" >/etc/iscsi/initiatorname.iscsi
 
 # The work of scripts/install, which needs the network.

@@ -3,7 +3,7 @@
 unset DM_DISABLE_UDEV
 modprobe dm-multipath
 mkdir -p /m /etc/iscsi /run/lock/iscsi
-ip address add "$ADDRESS/24" dev vec0
+ip address add "$ADDRESS/24" dev "$PAIRVOL_INTERFACE"
 /lib/systemd/systemd-udevd --daemon
 echo "InitiatorName=$INITIATOR" >/etc/iscsi/initiatorname.iscsi
 iscsid --pid=/run/iscsid.pid

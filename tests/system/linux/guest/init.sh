@@ -65,6 +65,7 @@ ln -sfn /proc/self/fd /dev/fd
 ln -sfn /proc/mounts /etc/mtab
 [ "$PAIRVOL_LOWER" = /mnt/layer ] || ldconfig # the host's cache lacks the layer's libraries
 
+export PAIRVOL_INTERFACE=$interface
 hostname "$PAIRVOL_NAME"
 ip link set lo up
 ip address add "$PAIRVOL_ADDRESS" dev $interface && ip link set $interface up

@@ -28,5 +28,5 @@ env | grep -E '^(PAIRVOL_|HOME=|LC_ALL=)' >/run/guest-agent.env
 mkdir -p /opt/pairvol/source /opt/pairvol/venv /opt/pairvol/python
 mount -n --bind "$PAIRVOL_ROOT" /opt/pairvol/source
 mount -n --bind "$PAIRVOL_VENV" /opt/pairvol/venv
-mount -n --bind "$PAIRVOL_PYTHON" /opt/pairvol/python
+from_host "$PAIRVOL_PYTHON" /opt/pairvol/python # a guest of another release has its own /usr
 exec /lib/systemd/systemd --unit=multi-user.target
