@@ -21,6 +21,7 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
+from target.replication.resync.copy_task import MAX_CHUNKS_IN_FLIGHT
 from target.testing.harness.waiting import wait_until
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, write_cdb
 
@@ -167,7 +168,10 @@ async def test_crash_during_resync_resumes_from_the_last_checkpoint(tmp_path: Pa
         copies = re.findall(r"(\d+) bytes sent, .* for (\d+) regions", arrays.a.log)
         sent, repeated = (int(figure) for figure in copies[-1])
         assert 0 < repeated <= regions - 1024
-        assert sent == repeated * (64 << 10)
+
+        # The kill can end the write of each chunk within a region, of which only the missing blocks are then sent.
+        partial_regions = MAX_CHUNKS_IN_FLIGHT if died is arrays.b else 0
+        assert repeated - partial_regions <= sent / (64 << 10) <= repeated
 
 
 @pytest.mark.slow
