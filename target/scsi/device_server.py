@@ -453,7 +453,7 @@ class DeviceServer:
         admit_again = partial(self._admit, lu, task)
         has_access = partial(self._admission.admits, lu, task.nexus, context.row)
         while pair.must_forward(writes=writes):
-            outcome = await forward_command(context, pair, self.transports, admit_again, has_access)
+            outcome = await forward_command(context, pair, self.ping_nexus, admit_again, has_access)
             if outcome is not None and outcome.status is ScsiStatus.RESERVATION_CONFLICT:  # it arose during the wait
                 return await self._confirm_and_readmit(lu, task, pair)
             if outcome is not None:

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from storage_model.errors import CheckCondition
+from storage_model.nexus import ITNexus
 from storage_model.protocol.forward_frames import ForwardedCommand, ForwardedOutcome
 from storage_model.standards.scsi_cdb import FUA
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
@@ -17,7 +18,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import InTransition
 from target.scsi.commands import block
 from target.scsi.unit.block_range_lock import BlockRange
-from target.scsi.unit.command_context import CommandContext, ScsiTransport
+from target.scsi.unit.command_context import CommandContext
 from target.scsi.unit.logical_unit import LinkTransfer, PairCoordinator
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 
@@ -31,7 +32,7 @@ _MAX_PIECES_IN_FLIGHT: Final = 32
 async def forward_command(
     context: CommandContext,
     pair: PairCoordinator,
-    transports: Sequence[ScsiTransport],
+    ping: Callable[[ITNexus], Awaitable[bool]],
     admit_again: Callable[[], CommandContext | TaskOutcome],
     has_access: Callable[[], bool],
 ) -> TaskOutcome | None:
@@ -47,7 +48,7 @@ async def forward_command(
     if task.peer_heartbeat is None:
         task.peer_heartbeat = pair.peer_heartbeat
 
-    command = _OutgoingCommand(context, pair, transports, admit_again, has_access)
+    command = _OutgoingCommand(context, pair, ping, admit_again, has_access)
     held = await command.lock_range()
     try:
         async with pair.forwarding_slot(len(task.data_out) + task.data_in_length):
@@ -65,14 +66,14 @@ class _OutgoingCommand:
         self,
         context: CommandContext,
         pair: PairCoordinator,
-        transports: Sequence[ScsiTransport],
+        ping: Callable[[ITNexus], Awaitable[bool]],
         admit_again: Callable[[], CommandContext | TaskOutcome],
         has_access: Callable[[], bool],
     ) -> None:
         self._context = context
         self._task = context.task
         self._pair = pair
-        self._transports = transports
+        self._ping = ping
         self._admit_again = admit_again
         self._has_access = has_access
 
@@ -166,7 +167,7 @@ class _OutgoingCommand:
             is_write = self._write is not None
             length = min(len(data) - start, block.MAX_VOLUME_WRITE_BYTES) if is_write else len(data)
             length = await block.wait_for_link(task, transfer, length, is_divisible=is_write)
-            await _renew_date(task, pair, self._transports)
+            await _renew_date(task, pair, self._ping)
             if task.is_aborted:
                 return pieces or TaskOutcome(ScsiStatus.BUSY)
 
@@ -213,17 +214,15 @@ class _OutgoingCommand:
         """Return True if a retry of the refused pieces would carry a newer epoch or a newer heartbeat of the peer."""
         if not self._pair.must_forward(writes=True):
             return False
-        await _renew_date(self._task, self._pair, self._transports)
+        await _renew_date(self._task, self._pair, self._ping)
         return (self._epoch, self._sent_heartbeat) != (self._pair.epoch, self._task.peer_heartbeat)
 
 
-async def _renew_date(task: ScsiTask, pair: PairCoordinator, transports: Sequence[ScsiTransport]) -> None:
+async def _renew_date(task: ScsiTask, pair: PairCoordinator, ping: Callable[[ITNexus], Awaitable[bool]]) -> None:
     """Date ``task`` with the peer's latest heartbeat, if its host proves that it still uses this path."""
     latest = pair.peer_heartbeat  # read before the ping, so that the proof is newer than the date
-    if latest and latest != task.peer_heartbeat and not task.is_aborted:
-        for transport in transports:
-            if await transport.ping_nexus(task.nexus):
-                task.peer_heartbeat = latest
+    if latest and latest != task.peer_heartbeat and not task.is_aborted and await ping(task.nexus):
+        task.peer_heartbeat = latest
 
 
 def _parse_write(context: CommandContext) -> tuple[int, bool] | None:

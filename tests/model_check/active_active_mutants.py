@@ -58,7 +58,7 @@ def _goes_on_without_asking() -> Patches:
 
 
 def _date_renewed_without_proof() -> Patches:
-    async def renew(task: ScsiTask, pair: PairControl, transports: object) -> None:
+    async def renew(task: ScsiTask, pair: PairControl, ping: object) -> None:
         task.peer_heartbeat = pair.peer_heartbeat
 
     return [(forwarding, "_renew_date", renew)]
