@@ -31,7 +31,7 @@ RENEWAL_INTERVAL_SECONDS = 1.0
 RENEWAL_TIMEOUT_SECONDS = 15.0
 """The time without a renewal after which a node gives up. It covers a restart of the shim, and is not a lease."""
 MIN_FAILED_RENEWALS = 3
-"""The number of failures that this time must include, because one RESERVE to a frozen array can take all of it."""
+"""The failures that are needed to give up, because one RESERVE to a frozen array can outlast the whole timeout."""
 CHALLENGE_SECONDS = (5.0, 1.0, 2.0, 2.0)
 """The pause before each RESERVE that follows the reset. The first outlasts the owner's 4 s."""
 

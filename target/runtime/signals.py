@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
 FORCE_EXIT_AFTER_SECONDS = 3.0
-"""A second signal that can force the exit does so this long after the first, without waiting for hung I/O."""
+"""The minimum time between two signals that force the exit, which does not wait for hung I/O."""
 _EXIT_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _STOP_THREAD_SIGNAL = signal.SIGURG
 """An otherwise unused signal that stops the signal thread."""

@@ -243,6 +243,16 @@ def test_defender_gives_up_15_s_after_it_could_last_write(monkeypatch: pytest.Mo
     assert len(logged) == 1
 
 
+def test_defender_survives_one_failed_check_after_a_long_reserve(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = itertools.count(step=2 * ownership.RENEWAL_TIMEOUT_SECONDS)
+    monkeypatch.setattr(ownership, "time", SimpleNamespace(sleep=Mock(), monotonic=lambda: next(clock)))
+    frozen = Mock(execute=Mock(side_effect=DiskError("timeout")))
+    can_write = Mock(side_effect=[*[False, True] * ownership.MIN_FAILED_RENEWALS, NotOwner("fenced")])
+
+    with pytest.raises(NotOwner):
+        ownership.defend(frozen, can_write, Mock())
+
+
 @pytest.mark.parametrize("module", [AGENT, f"{AGENT}.challenge"])
 async def test_missing_disk_is_not_blamed_on_a_running_shim(tmp_path: Path, module: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as shim:
