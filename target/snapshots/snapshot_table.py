@@ -22,6 +22,7 @@ from storage_model.snapshot import (
     SnapshotState,
 )
 from target.snapshots.interfaces import SnapshotCatalog
+from target.snapshots.record_index import RecordIndex, RecordKey
 
 log = logging.getLogger("pairvol.snapshot")
 
@@ -33,8 +34,8 @@ STORED_STATES = (SnapshotState.CREATING, SnapshotState.VALID, SnapshotState.REST
 class _Change:
     """The new values of records, by number and volume. The keys in ``removed`` are to be deleted instead."""
 
-    records: dict[tuple[int, str], SnapshotRecord]
-    removed: set[tuple[int, str]]
+    records: dict[RecordKey, SnapshotRecord]
+    removed: set[RecordKey]
 
 
 class SnapshotTable:
@@ -46,27 +47,42 @@ class SnapshotTable:
     def __init__(self, catalog: SnapshotCatalog, on_changed: Callable[[], None]) -> None:
         self._catalog = catalog
         self._on_changed = on_changed
-        self._records = {(record.number, record.volume): record for record in catalog.load_snapshots()}
+        self._records = RecordIndex(catalog.load_snapshots())
         self._record_locks: defaultdict[str, Lock] = defaultdict(Lock)  # by volume name; held until a change applies
         self._catalog_lock = Lock()
         self._unsaved: list[_Change] = []  # their tasks are waiting for the catalog lock, or hold it
-        self._in_doubt: dict[tuple[int, str], SnapshotRecord] = {}  # the catalog may differ from _records here
+        self._in_doubt: dict[RecordKey, SnapshotRecord] = {}  # the catalog may differ from _records here
         self.on_invalidated: dict[str, Callable[[], None]] = {}
         """The function to call after snapshots of a volume have become INVALID or lost a region, by volume name."""
 
     def list_records(self, *, volume: str | None = None, number: int | None = None) -> list[SnapshotRecord]:
         """Return the records of a volume, of a snapshot, or all, oldest first. This includes deleted snapshots."""
-        records = self._records.copy()  # one step, so that any thread may call this
-        keys = [key for key in records if number in (None, key[0]) and volume in (None, key[1])]
-        return [records[key] for key in sorted(keys)]
+        if number is not None:
+            return [each for each in self._records.by_number.select(number) if volume in (None, each.volume)]
+        return self._records.list_all() if volume is None else self._records.by_volume.select(volume)
+
+    def list_related(self, scope: str, volumes: Iterable[str]) -> list[SnapshotRecord]:
+        """Return the records of the snapshots that were taken of ``scope``, and those of ``volumes``, oldest first."""
+        records = self._records.by_scope.select(scope)
+        for volume in volumes:
+            records += (each for each in self._records.by_volume.select(volume) if each.scope != scope)
+        return sorted(records, key=attrgetter("number", "volume"))
+
+    def list_exported(self) -> list[SnapshotRecord]:
+        """Return the records that have an export, oldest first."""
+        return self._records.by_is_exported.select(True)
 
     def list_usable(self) -> list[SnapshotRecord]:
         """Return the records of the snapshots that can be read, in the order in which they were added."""
-        return [each for each in self._records.values() if each.is_usable]
+        return [each for each in self._records.by_key.values() if each.is_usable]
 
-    def list_snapshots(self, kind: SnapshotKind) -> dict[str, list[list[SnapshotRecord]]]:
-        """Return the records of each complete or invalid snapshot of ``kind``, oldest first, by scope."""
-        records = (each for each in self.list_records() if each.is_usable or each.state is SnapshotState.INVALID)
+    def list_snapshots(self, kind: SnapshotKind, *, of: str | None = None) -> dict[str, list[list[SnapshotRecord]]]:
+        """Return the records of each complete or invalid snapshot of ``kind``, oldest first, by scope.
+
+        ``of`` selects one scope.
+        """
+        listed = self._records.list_all() if of is None else self._records.by_scope.select(of)
+        records = (each for each in listed if each.is_usable or each.state is SnapshotState.INVALID)
         of_kind = (each for each in records if each.kind is kind)
 
         by_scope: dict[str, list[list[SnapshotRecord]]] = {}
@@ -76,7 +92,7 @@ class SnapshotTable:
 
     def find_record(self, number: int, volume: str) -> SnapshotRecord | None:
         """Return the record of one volume's snapshot, unless that has been deleted."""
-        record = self._records.get((number, volume))
+        record = self._records.by_key.get((number, volume))
         return None if record is None or record.state.is_deleted else record
 
     def find_unfinished_restore(self, volume: str) -> SnapshotRecord | None:
@@ -99,7 +115,7 @@ class SnapshotTable:
 
     def name_after_time(self, prefix: str, time: float, scope: str) -> str:
         """Return a name with the Unix time ``time`` in UTC, which no snapshot of ``scope`` has."""
-        taken = {each.name for each in self._records.values() if each.scope == scope}
+        taken = {each.name for each in self._records.by_scope.select(scope)}
         name = f"{prefix}{datetime.fromtimestamp(time, UTC):%Y-%m-%dT%H:%M:%S}"
         candidates = (f"{name}.{n}" if n > 1 else name for n in count(1))
         return next(candidate for candidate in candidates if candidate not in taken)
@@ -153,10 +169,10 @@ class SnapshotTable:
         async with self.lock_snapshot(number):
             await self.save_locked([replace(each, state=new) for each in self.require_state(number, old)])
 
-    async def update(self, keys: Sequence[tuple[int, str]], change: Callable[[SnapshotRecord], SnapshotRecord]) -> None:
+    async def update(self, keys: Sequence[RecordKey], change: Callable[[SnapshotRecord], SnapshotRecord]) -> None:
         """Durably apply ``change`` to those of the records that exist. Each key is a number and a volume."""
         async with self.lock_records(volume for _, volume in keys):
-            records = [self._records[key] for key in keys if key in self._records]
+            records = [self._records.by_key[key] for key in keys if key in self._records.by_key]
             await self.save_locked([new for each in records if (new := change(each)) != each])
 
     async def undo_failed_saves(self) -> None:
@@ -201,7 +217,7 @@ class SnapshotTable:
             return False
 
         # Each record in doubt gets its new value, or else its value in memory. With neither, it is deleted.
-        wanted = {key: self._records[key] for key in self._in_doubt if key in self._records} | saved
+        wanted = {key: self._records.by_key[key] for key in self._in_doubt if key in self._records.by_key} | saved
         for change in changes:
             for key in change.removed:
                 del wanted[key]
@@ -213,9 +229,7 @@ class SnapshotTable:
         return True
 
     def _apply(self, changed: Sequence[SnapshotRecord], removed: Sequence[SnapshotRecord]) -> None:
-        self._records |= {(record.number, record.volume): record for record in changed}
-        for record in removed:
-            del self._records[record.number, record.volume]
+        self._records.update(changed, removed)
         self._on_changed()
 
     async def forget(self, name: str) -> None:

@@ -146,7 +146,7 @@ class SnapshotExports:
 
     def list_luns(self) -> dict[int, SnapshotRecord]:
         """Return the exported snapshots by LUN, including those that are not served at the moment."""
-        return {each.export.lun: each for each in self._snapshots.table.list_records() if each.export is not None}
+        return {each.export.lun: each for each in self._snapshots.table.list_exported() if each.export is not None}
 
     def is_served(self, record: SnapshotRecord) -> bool:
         return any(source.export == record.export for source in self._served)
@@ -195,7 +195,7 @@ class SnapshotExports:
 
     async def revoke(self, hosts: Collection[str]) -> None:
         """End all exports to ``hosts``, which have been removed. Raises UserError or VolumeError."""
-        records = self._snapshots.table.list_records()
+        records = self._snapshots.table.list_exported()
         revoked = {each.number: each for each in records if each.export is not None and each.export.host in hosts}
         for record in revoked.values():
             log.warning("snapshot %s of %s: ending its export, because its host was removed", record.name, record.scope)

@@ -15,10 +15,11 @@ def find_volumes(array: Array, name: str) -> list[str]:
     The volumes may be offline. A name that is no longer configured selects the volumes of its snapshots.
     """
     config = array.config
-    records = array.snapshots.table.list_records()
     members = sorted(array.volumes.groups.select(name), key=lambda member: member.lun)
     if members:
         return [member.volume for member in members]
+
+    records = array.snapshots.table.list_records()
     if former := [record.volume for record in records if name in (record.scope, record.volume)]:
         return list(dict.fromkeys(former))
 
@@ -39,7 +40,7 @@ def find_snapshot(array: Array, name: str, snapshot: str, *, may_be_deleted: boo
     """
     volumes = find_volumes(array, name)
     site = array.config.site_name
-    known = [each for each in array.snapshots.table.list_records() if each.volume in volumes or each.scope == name]
+    known = array.snapshots.table.list_related(name, volumes)
 
     # Among snapshots of the same name, prefer those that are not deleted, and then those taken of exactly ``name``.
     records = [each for each in known if each.name == snapshot]

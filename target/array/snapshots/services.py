@@ -75,7 +75,7 @@ class SnapshotServices:
         """
         removed = {normalise_name(rule.initiator) for rule in old_rules}
         removed -= {normalise_name(rule.initiator) for rule in rules}
-        hosts = {record.export.host for record in self.snapshots.table.list_records() if record.export is not None}
+        hosts = {record.export.host for record in self.snapshots.table.list_exported() if record.export is not None}
         admitted = {host for host in hosts - removed if not rules or any(rule.matches_name(host) for rule in rules)}
         if revoked := hosts - admitted:
             task = asyncio.create_task(self.exports.revoke(revoked))

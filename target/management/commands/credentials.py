@@ -150,7 +150,7 @@ def _list_witness_credentials(context: Context) -> Iterator[Credential]:
 def _list_exports(context: Context) -> Iterator[Credential]:
     config = context.array.config
     site = f" --site {config.site or config.serial}" if config.remote_copy is not None else ""
-    for record in context.array.snapshots.table.list_records():
+    for record in context.array.snapshots.table.list_exported():
         if (export := record.export) is not None:
             name = f"{record.scope} {record.name}"
             access = "writable" if export.is_writable else "read-only"

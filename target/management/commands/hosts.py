@@ -143,7 +143,7 @@ async def list_losses(context: Context, request: _HostRequest) -> Plan:
 
     texts += [
         f"{name} loses the export of snapshot {record.name} of {record.scope} at {context.site}"
-        for record in context.array.snapshots.table.list_records()
+        for record in context.array.snapshots.table.list_exported()
         if is_removal and record.export is not None and record.export.host == name
     ]
     # Adding plans removes duplicate losses, which arise if the host has several sessions.

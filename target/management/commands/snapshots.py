@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import asdict, replace
-from itertools import groupby
 from typing import TypeVar
 
 from storage_model.errors import ErrorCode, UserError
@@ -296,15 +295,9 @@ async def _list(context: Context, request: SnapshotListRequest) -> SnapshotList:
     """Return this site's snapshots of a volume or group, or all, up to ``MAX_LISTED_SNAPSHOTS``."""
     array = context.array
     name = request.name
-    wanted = None if name is None else set(find_volumes(array, name))
-    by_number = (
-        list(records) for _, records in groupby(array.snapshots.table.list_records(), lambda each: each.number)
-    )
-    found = [
-        records
-        for records in by_number
-        if wanted is None or records[0].scope == name or any(each.volume in wanted for each in records)
-    ]
+    table = array.snapshots.table
+    selected = table.list_records() if name is None else table.list_related(name, find_volumes(array, name))
+    found = [table.list_records(number=number) for number in sorted({each.number for each in selected})]
 
     omitted = len(found[MAX_LISTED_SNAPSHOTS:])
     note = f"the {omitted} newest snapshots of {context.site} are omitted; give the name of a volume"

@@ -99,7 +99,7 @@ class _SnapshotJob(ScheduledJob[SnapshotSchedule]):
         stays. Nothing is deleted if the schedule has changed, or if the sites have conflicting versions of it.
         """
         snapshots = self._array.snapshots
-        listed = snapshots.table.list_snapshots(SnapshotKind.SCHEDULED).get(self.name, [])
+        listed = snapshots.table.list_snapshots(SnapshotKind.SCHEDULED, of=self.name).get(self.name, [])
         usable = [records[0] for records in listed if all(record.is_usable for record in records)]
         now = max([time.time(), *peer_times])
         kept_numbers, newest_at = self._select_kept(usable, peer_times, now)
