@@ -376,17 +376,20 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         self, config: ArrayConfig, backends: Mapping[VolumeConfig, Backend], retained_sizes: Mapping[str, int]
     ) -> dict[str, int]:
         """Raise UserError if two files would show the same WWID, or a group is too large. Return all sizes by name."""
-        wwid_for = self._context.storage.metadata.wwid_for
-        every = [*(volume.backend for volume in self.values()), *backends.values()]
-        # If one file has kept the WWID of a deleted pair, the error names the other file as the duplicate.
-        every.sort(key=lambda each: wwid_for(each.volume_id) == each.volume_id)
-        stored = [(each.path, wwid_for(each.volume_id)) for each in every if each.path and each.volume_id]
-        # A WWID has another stored form if --wwid or --identity has set it, so compare the form that hosts see.
-        await check_unique_volume_ids((path, UnitIdentity(wwid).linux_wwid) for path, wwid in stored)
+        if backends:  # the stores that are already served have passed this check
+            await self._check_wwids([*(volume.backend for volume in self.values()), *backends.values()])
 
         sizes = {**retained_sizes, **{volume.name: each.store.size_bytes for volume, each in backends.items()}}
         check_sizes(config, sizes)
         return sizes
+
+    async def _check_wwids(self, backends: Iterable[Backend]) -> None:
+        wwid_for = self._context.storage.metadata.wwid_for
+        # If one file has kept the WWID of a deleted pair, the error names the other file as the duplicate.
+        ordered = sorted(backends, key=lambda each: wwid_for(each.volume_id) == each.volume_id)
+        stored = [(each.path, wwid_for(each.volume_id)) for each in ordered if each.path and each.volume_id]
+        # A WWID has another stored form if --wwid or --identity has set it, so compare the form that hosts see.
+        await check_unique_volume_ids((path, UnitIdentity(wwid).linux_wwid) for path, wwid in stored)
 
     async def _create_volumes(self, config: ArrayConfig, backends: dict[VolumeConfig, Backend]) -> None:
         """Build a volume on each store, and prepare it for its first write.

@@ -13,7 +13,7 @@ from dataclasses import replace
 from hashlib import sha256
 from typing import Annotated, NamedTuple, TypeVar
 
-from msgspec import Meta, field
+from msgspec import Meta, field, structs
 
 from storage_model.formats import Stored, Unsigned
 from target.api.commands.witness import WitnessSettings
@@ -106,7 +106,9 @@ class VolumeEntry(Stored, frozen=True):
     removal: Removal | Reconfiguration | None = None
 
     def with_size(self, size_bytes: int) -> "VolumeEntry":
-        return replace(self, settings=replace(self.settings, size_bytes=size_bytes))
+        # Each change of the catalog calls this several times per volume, and dataclasses.replace is much slower.
+        copy = structs.replace  # noqa: TID251
+        return copy(self, settings=copy(self.settings, size_bytes=size_bytes))
 
 
 class Account(Stored, frozen=True):

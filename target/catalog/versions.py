@@ -112,6 +112,13 @@ class CatalogVersion(Stored, frozen=True, dict=True):
     def includes(self, change: Change) -> bool:
         return change.number <= self.horizon or change in self.history
 
+    def extends(self, other: "CatalogVersion") -> bool:
+        """Return True if this version has continued the history of ``other``, and so is the result of their merge."""
+        if not other.history or other.history == self.history or other.horizon > self.horizon:
+            return False
+        # The horizon only assumes that changes are included, so the latest change must be listed.
+        return max(other.history) in self.history and all(map(self.includes, other.history))
+
     def find_origin(self, volume: str) -> Change | None:
         """Return the change that added ``volume``, which distinguishes it from earlier volumes of that name."""
         return self.stamps.get(f"volume {volume}")

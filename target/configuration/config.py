@@ -7,6 +7,7 @@ value.
 import re
 import tomllib
 from dataclasses import replace
+from functools import cached_property
 from hashlib import sha256
 from typing import Annotated, Any
 
@@ -111,7 +112,7 @@ class ArraySection(Table, frozen=True, kw_only=True):
     """Whether administrators may [inject faults](faults.md#set-faults) with `pairvol fault`. For tests only."""
 
 
-class ArrayConfig(ArraySection, frozen=True, kw_only=True):
+class ArrayConfig(ArraySection, frozen=True, kw_only=True, dict=True):
     """The configuration of one array: the keys of ``[array]``, and the other sections.
 
     ``reload.py`` has further checks for the ``RELOADABLE`` sections.
@@ -204,12 +205,15 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True):
         return self.find_pair(volume) is not None
 
     def find_pair(self, volume: VolumeConfig) -> PairConfig | None:
-        return next((pair for pair in self.pairs if pair.volume == volume.name), None)
+        return self._pairs_by_volume.get(volume.name)
+
+    @cached_property
+    def _pairs_by_volume(self) -> dict[str, PairConfig]:
+        return {pair.volume: pair for pair in self.pairs}
 
     def list_members(self) -> list[Member]:
         """Return the mode and the group of each volume."""
-        pairs = {pair.volume: pair for pair in self.pairs}
-        return [describe_member(volume, pairs.get(volume.name)) for volume in self.volumes]
+        return [describe_member(volume, self.find_pair(volume)) for volume in self.volumes]
 
     def check(self) -> None:
         """Raise UserError if the sections contradict each other. Each has already checked its own keys."""

@@ -7,6 +7,8 @@ example, if one site drops ``quorum``, two hosts can win the RESERVE; and a subs
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import groupby
+from operator import attrgetter
 
 from storage_model.errors import UserError
 from storage_model.formats import Stored, required
@@ -139,7 +141,7 @@ def check_backing_store(
     It does if it is the replica of a pair that ``volume`` is not configured for. It also does if it is smaller than
     its pair.
     """
-    name = next((pair.name for pair in config.pairs if pair.volume == volume.name), "")
+    name = pair.name if (pair := config.find_pair(volume)) else ""
     where = f"{volume.origin.label('file')} = {_format_toml(volume.file)}"
     if volume.remote_url is not None:
         where = f"{config.source}: {volume.remote_url}"
@@ -162,8 +164,8 @@ def check_backing_store(
 
 def check_sizes(config: ArrayConfig, sizes: Mapping[str, int]) -> None:
     """Raise UserError if a paired volume or a consistency group is too large. ``sizes`` maps volume names to bytes."""
-    for group in sorted({pair.group for pair in config.pairs}):
-        volumes = [pair.volume for pair in config.pairs if pair.group == group]
+    for group, pairs in groupby(sorted(config.pairs, key=attrgetter("group")), attrgetter("group")):
+        volumes = [pair.volume for pair in pairs]
         for volume in volumes:
             if sizes[volume] > MAX_PAIRED_BYTES:
                 raise UserError(

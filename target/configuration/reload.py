@@ -41,7 +41,8 @@ def volume_changes(old: ArrayConfig, new: ArrayConfig) -> VolumeChanges:
     _check_array_unchanged(old, new)
     for volume in new.volumes:
         if volume.name in before:
-            _check_volume_unchanged(before[volume.name], volume, new.source)
+            if before[volume.name] != volume:
+                _check_volume_unchanged(before[volume.name], volume, new.source)
             if old.is_shared_image(before[volume.name]) != new.is_shared_image(volume):
                 raise _not_reloadable_error(new.source, f"pair membership of {volume.remote_url}")
 

@@ -28,6 +28,7 @@ class ServedFiles:
     def __init__(self, store: MetadataStore, base: Path) -> None:
         self._store = store
         self._base = base
+        self._prefix = os.path.join(os.path.abspath(base), "")
         self._served = store.load_files()
         self._renamed = store.load_renamed_stores()
 
@@ -198,8 +199,7 @@ class ServedFiles:
         return volume.remote_url or ("" if volume.file is None else self._stored_path(volume.file))
 
     def _stored_path(self, file: str) -> str:
-        base = os.path.join(os.path.abspath(self._base), "")
-        return os.path.abspath(os.path.join(base, file)).removeprefix(base)
+        return os.path.normpath(os.path.join(self._prefix, file)).removeprefix(self._prefix)
 
 
 def _derive_next_id(volume_id: str) -> str:

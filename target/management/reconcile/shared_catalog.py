@@ -61,6 +61,12 @@ def _commit(version: CatalogVersion, catalog: Catalog) -> CatalogVersion:
 def _merge(ours: CatalogVersion, theirs: CatalogVersion) -> CatalogVersion:
     """Merge two versions, and note the values that this overrides. Raises UserError if ``theirs`` is invalid."""
     check_catalog(theirs.catalog)
+
+    # A fast-forward is the normal case between connected sites, and need not visit each fact.
+    for newer, older in (ours, theirs), (theirs, ours):
+        if newer.digest == older.digest or newer.extends(older):
+            return newer
+
     merged = ours.merge(theirs)
     overridden = ours.describe_overridden(theirs)
     for entry, text in overridden.items():

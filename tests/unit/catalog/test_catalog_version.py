@@ -120,6 +120,7 @@ def check_state(first: Copy, second: Copy, merge: _Merge) -> None:
         assert restricted == first.version.catalog.hosts, "an older outline has removed something"
     if first.seen > second.seen:
         assert merged == first.version, "an older version has changed a newer one"
+    assert first.version.extends(second.version) == (first.seen > second.seen)
 
 
 def test_merge_converges_and_revives_nothing_in_any_order_of_changes_deliveries_and_restores() -> None:
@@ -148,6 +149,16 @@ def test_backup_that_is_older_than_the_history_does_not_revive_a_host(monkeypatc
     for number in range(5):
         version = version.commit(Catalog(hosts={"other": Host(frozenset({DB}))}), str(number))
     assert len(version.history) == 2 and backup.merge(version) == version == CatalogVersion.decode(version.encode())
+
+
+def test_successor_extends_a_version_with_a_full_history(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(catalog_version, "MAX_HISTORY", 2)
+    version = CatalogVersion().commit(Catalog(), "first")
+    for number in range(5):
+        successor = version.commit(Catalog(hosts={f"host{number}": Host()}), str(number))
+        assert successor.extends(version) and successor.merge(version) == successor
+        assert not successor.extends(version.commit(Catalog(), "concurrent"))
+        version = successor
 
 
 def test_version_whose_stamps_do_not_match_its_catalog_is_rejected() -> None:
