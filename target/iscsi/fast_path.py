@@ -105,7 +105,7 @@ class FastPath:
         self._units = units
         self._outstanding = outstanding
         self._outgoing = outgoing
-        self._max_read_bytes = min(max_read_bytes, MIN_ZERO_COPY_BYTES - 1)  # longer reads are sent zero-copy
+        self._max_read_bytes = max_read_bytes
         self._response_buffer = response_buffer
         self._new_batch = new_batch
 
@@ -334,6 +334,9 @@ class FastPath:
             if kind == _READ:
                 space -= BHS_LENGTH + length
                 if lengths or options or not 0 < expected == length <= self._max_read_bytes or space < 0:
+                    break
+                # The general path sends long reads zero-copy, but not those that wait for the peer's confirmation.
+                if length >= MIN_ZERO_COPY_BYTES and unit.can_read_now:
                     break
             else:
                 space -= BHS_LENGTH

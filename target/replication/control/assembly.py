@@ -120,6 +120,7 @@ class PairAssembly:
             end_doubt=lambda: self.end_doubt(identity.name),
             log_write=log_write,
             on_peer_write=partial(server.activity.note_command, unit.activity),
+            on_confirm=server.activity.note_confirm,
             count_neighbour_commands=partial(server.activity.count_neighbour_commands, unit.activity),
             on_resized=unit.on_capacity_changed,
             get_tuning=lambda: unit.tuning,

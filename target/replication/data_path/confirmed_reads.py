@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from operator import itemgetter
 from typing import TYPE_CHECKING, TypeVar
 
 from storage_model.pair.record import PairRefused
@@ -33,6 +34,7 @@ _MAX_CONFIRMS_IN_FLIGHT = 32
 """The maximum number of CONFIRM frames in flight. Further reads wait and are batched, to limit the peer's load."""
 _MIN_READS_TO_SEND_AT_ONCE = 8
 """The number of reads at which a CONFIRM is sent at once, so that the peer replies while this array parses more."""
+_LENGTH = itemgetter(1)
 
 T = TypeVar("T")
 
@@ -156,9 +158,12 @@ class ConfirmedReads:
         # A read of the P-VOL needs no ranges, because its own array has already excluded overlapping writes.
         of_s_vol = replica.role is PairRole.S_VOL
         payload = encode_extents(batch.extents) if of_s_vol else b""
-        replica.link.send_request(
-            replica.make_frame(FrameType.CONFIRM, payload=payload), partial(self._on_reply, batch)
-        )
+
+        # The request queues behind this array's long writes, and the answer behind those of the peer.
+        shortest_bytes = min(map(_LENGTH, batch.extents))
+        replica.hooks.on_confirm(shortest_bytes)
+        frame = replica.make_frame(FrameType.CONFIRM, length_bytes=shortest_bytes, payload=payload)
+        replica.link.send_request(frame, partial(self._on_reply, batch))
 
     def _on_reply(self, batch: _Batch, reply: Frame | LinkDown) -> None:
         self._in_flight -= 1
@@ -217,6 +222,8 @@ async def handle_confirm(replica: Replica, frame: Frame) -> Frame:
     The reply is positive if the pair is in PAIR in the frame's epoch and no tiebreak is running. It is built after the
     writes that overlap the frame's byte ranges have completed. Raises RemoteProtocolError.
     """
+    replica.hooks.on_confirm(frame.length_bytes)
+
     if frame.epoch > replica.record.committed.epoch:
         # Wait until the peer's newer epoch is saved here, or the peer would retry at once.
         async with replica.change_lock:

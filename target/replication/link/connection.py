@@ -361,8 +361,10 @@ class LinkConnection(asyncio.BufferedProtocol):
                     self._dispatch_frame(event)
                 elif waiting := self._in_flight.pop(event.request, None):
                     on_reply, _, sent_at = waiting
+                    now = time.monotonic()
                     self._traffic.answered_requests += 1
-                    self._traffic.answer_seconds += time.monotonic() - sent_at
+                    self._traffic.answer_seconds += now - sent_at
+                    self.window.least_round_trip.add_sample(now - sent_at, now)
                     on_reply(event)
             elif isinstance(event, LinkOpened):
                 self.is_established = True

@@ -1,4 +1,4 @@
-"""The limit on a pair's long writes in flight while another volume is in use. [C]
+"""The limit on a pair's long writes in flight while another volume is in use, or reads await confirmation. [C]
 
 The link scheduler divides only a full link. On any other link, a short write waits behind all the long writes that were
 sent before it: in the socket, and in the event loops of both arrays. While a pair *yields*, its long writes are

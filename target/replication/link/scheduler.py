@@ -64,7 +64,7 @@ class LinkScheduler:
 
     def get_round_trip(self) -> float:
         """Return the least round trip of the link in seconds, or 0 if it is unknown."""
-        return 0.0 if self._window is None else self._window.least_round_trip
+        return 0.0 if self._window is None else self._window.least_round_trip.seconds
 
     # Link events
 

@@ -11,6 +11,8 @@ opposite direction has no influence.
 from collections import deque
 from typing import Final, NamedTuple
 
+from target.replication.link.round_trip import LeastRoundTrip
+
 TARGET_DELAY_SECONDS: Final = 0.1
 """The time for which a frame may queue behind other data on a full link."""
 INITIAL_WINDOW_BYTES: Final = 1 << 20
@@ -44,8 +46,7 @@ class SendWindow:
         """The largest write that should be sent as one frame."""
         self.free_bytes = INITIAL_WINDOW_BYTES
         """The unused part of the window. It is negative if the window is overdrawn, and 0 while the link drains."""
-        self.least_round_trip = 0.0
-        """The shortest round trip of a probe since the empty link was last measured, in seconds."""
+        self.least_round_trip = LeastRoundTrip()
         self._sent = self._probed = self._confirmed = self._sent_at_last_decay = 0  # positions in the stream
         self._confirmed_at = self._arrived_at = 0.0  # of the last answered probe, on the local and the peer's clock
         self._probes: deque[_Probe] = deque()
@@ -83,14 +84,13 @@ class SendWindow:
         self._confirmed = probe.position
         self._confirmed_at = now
         self._arrived_at = arrived_at
+        self.least_round_trip.add_sample(round_trip, now)
 
         if probe.is_baseline:  # it has crossed an empty link
             self._base_delay = delay
-            self.least_round_trip = round_trip
             self._next_baseline_at = now + max(_BASELINE_SECONDS, _BASELINE_ROUND_TRIPS * round_trip)
         else:
             self._base_delay = min(self._base_delay, delay)
-            self.least_round_trip = min(self.least_round_trip, round_trip)
             queueing = min(delay - self._base_delay, round_trip)
             # `rate` averages over the probe's whole round trip, which may include idle time. A long queue shows that
             # the link was busy since the previous probe, so the rate between the two arrivals is valid too.

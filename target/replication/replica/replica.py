@@ -120,6 +120,8 @@ class ReplicaHooks:
     """Makes a write atomic if the volume has no atomic writes."""
     on_peer_write: Callable[[int], None] = lambda length_bytes: None
     """Called with the length of each write that the peer mirrors, for the fairness between volumes."""
+    on_confirm: Callable[[int], None] = lambda length_bytes: None
+    """Called with the length of the shortest read of each CONFIRM, sent or received, so that long writes yield."""
     count_neighbour_commands: Callable[[], int] = lambda: 0
     """Returns the number of short commands that the array's other volumes have received."""
     on_resized: Callable[[], None] = lambda: None

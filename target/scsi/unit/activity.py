@@ -3,6 +3,9 @@
 Only short reads and writes count as use, because their hosts wait for each of them. Two volumes that both stream data
 therefore do not slow each other down, and neither do the sessions of one volume. The counters need no clock: a reader
 compares a counter with the value that it saw last.
+
+A read that the peer must confirm is the exception. Its CONFIRM frame queues behind all long writes on the link, so it
+counts as a neighbour's command for every volume, including its own.
 """
 
 from dataclasses import dataclass
@@ -12,6 +15,8 @@ MAX_SHORT_BYTES: Final = (64 << 10) - 1
 """The longest transfer of a short command. The pieces of a long write are longer, so the peer does not count them."""
 MAX_UNDIVIDED_BYTES: Final = 128 << 10
 """The longest write that never yields to another volume. The fast path combines short writes up to this size."""
+_COMMANDS_PER_CONFIRM: Final = 4
+"""The weight of a CONFIRM. It must outlast the long writes that are already queued, or the next read waits again."""
 
 
 @dataclass(slots=True)
@@ -42,6 +47,11 @@ class ArrayActivity:
         elif length_bytes:
             unit.short_commands += 1
             self._short_commands += 1
+
+    def note_confirm(self, length_bytes: int) -> None:
+        """Count the CONFIRM of a read of ``length_bytes``. Longer reads are a stream, like the writes beside them."""
+        if 0 < length_bytes <= MAX_UNDIVIDED_BYTES:
+            self._short_commands += _COMMANDS_PER_CONFIRM
 
     def count_neighbour_commands(self, unit: UnitActivity) -> int:
         """Return the number of short commands that all other logical units have received."""

@@ -534,7 +534,7 @@ class LogicalUnit:
         return True
 
     def must_yield(self, length_bytes: int, *, fua: bool) -> bool:
-        """Return True if a write must be replicated in pieces, so that it does not delay another volume.
+        """Return True if a write must be replicated in pieces, so that it does not delay short commands.
 
         A write with FUA stays whole, because each piece would wait for a flush of both disks.
         """

@@ -18,7 +18,9 @@ from storage_model.standards.iscsi_pdu import (
 from storage_model.standards.scsi_sense import AscAscq, SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction
 from storage_model.volume import MediumFailure, NotStarted, ReplicationRefused
+from target.iscsi import fast_path
 from target.scsi.device_server import DeviceServer
+from target.scsi.fast_path_unit import FastPathUnit
 from target.scsi.unit.io_statistics import IoStatistics
 from target.scsi.unit.lun_mask import LunMask
 from target.testing.harness.waiting import wait_until
@@ -61,6 +63,14 @@ async def test_responses_and_volume_contents_match_the_general_path(seed: int, t
     (fast, contents), (general, general_contents) = outcomes
     assert [itt for itt in general if fast[itt] != general[itt]] == []
     assert contents == general_contents
+
+
+async def test_long_reads_that_must_be_confirmed_share_a_batch(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(FastPathUnit, "can_read_now", property(lambda _: False, lambda _, value: None))
+    monkeypatch.setattr(fast_path, "MIN_ZERO_COPY_BYTES", PAGE)  # the session's segments are shorter than the real one
+    host.send(host.reads(0), host.reads(0))
+    assert len(await host.receive_many(2)) == 2
+    assert mirrored(host).batches == [("read", 2 * PAGE)]
 
 
 async def test_adjacent_writes_are_batched_and_complete_when_the_peer_acknowledges(host: Host) -> None:

@@ -87,6 +87,20 @@ async def test_long_write_is_divided_only_after_a_short_command_to_another_volum
     assert await count_pieces(pair, site) == 1
 
 
+@SITES
+@pytest.mark.parametrize("reader", ["a", "b"])
+async def test_long_write_yields_to_a_short_read_of_its_own_volume(pair: ActiveActive, name: str, reader: str) -> None:
+    async def read(blocks: int) -> None:
+        cdb = bytes.fromhex(f"28000000000000{blocks:04x}00")
+        site = pair.site(reader)
+        assert (await site.server.execute(ScsiTask(site.nexus(), 0, 1, cdb, b"", blocks * BLOCK))).status is GOOD
+
+    await read(COUNT)
+    assert await count_pieces(pair, pair.site(name)) == 1
+    await read(1)
+    assert await count_pieces(pair, pair.site(name)) > 1
+
+
 async def test_long_write_yields_to_a_write_that_the_peer_forwards(pair: ActiveActive) -> None:
     assert await write(get_neighbour(pair.b), 0, "short")
     assert await count_pieces(pair, pair.a) > 1
