@@ -147,7 +147,7 @@ class FrameType(IntEnum):
     """A request from the S-VOL's array to confirm that the data it has just read for a host is current.
 
     The P-VOL's array checks that it is still mirroring to the sender, and that the S-VOL is up to date for the byte
-    ranges that were read. Payload: ``forward_frames``.
+    ranges that were read. Payload: ``forward_frames``. ``length_bytes`` is that of the shortest read, or 0.
     """
     FORWARD_WRITES = 41
     """A batch of ``write_count`` host writes forwarded by the S-VOL's array of an active/active pair, with
@@ -186,6 +186,8 @@ class HeartbeatFlag(IntFlag):
     """A host is logged in at the sender, and uses a pair whose arbiter is the witness."""
     STOPPING = 8
     """The sender has begun a planned stop."""
+    LEAVING = 16
+    """The sender is handing over its groups, and will then exit."""
 
 
 class WriteFlag(IntFlag):

@@ -15,8 +15,8 @@ from storage_model.site_names import SiteNames
 from storage_model.volume import MediumFailure
 from target.replication.control.control import PairControl
 from target.replication.data_path.host_access import ACCESS_TABLE, Verdict, classify_access
-from target.replication.failover import monitor
 from target.replication.failover.forced_takeover import ForcedTakeover
+from target.replication.failover.handover_queue import HandoverQueue
 from target.replication.failover.self_fencing import SelfFencing
 from target.replication.replica.replica import Replica
 from target.runtime.state_watchdog import StateWatchdog
@@ -86,7 +86,7 @@ class OperatedArray(ActiveActiveArray):
 
     def stop(self) -> None:
         """Begin a planned stop, as on SIGTERM."""
-        self.stopping = self._spawn(monitor._leave(self.groups[0]))
+        self.stopping = self._spawn(HandoverQueue(self.groups[:1]).run())
 
     def retry_resync(self) -> None:
         """Start an automatic resync, as the retry loop does that ``timeless`` disables."""

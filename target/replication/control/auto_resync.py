@@ -410,6 +410,10 @@ def _resync_source(replica: Replica) -> Side:
 
 def _needs_resync(replica: Replica) -> bool:
     """Return True if the pair is in PSUE or awaits a rebuild, this array is its leader, and the peer is connected."""
+    heartbeat = replica.peer.heartbeat
+    if heartbeat is not None and heartbeat.is_peer_leaving:
+        return False  # a resync would undo the handover, and the peer's exit would then need a tiebreak
+
     is_due = replica.state is PairState.PSUE or replica.record.committed.should_rebuild
     return is_due and replica.is_leader and replica.is_connected
 

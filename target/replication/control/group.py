@@ -37,6 +37,8 @@ from target.snapshots.array_snapshots import ArraySnapshots
 class GroupTiebreak(Tiebreaker, Protocol):
     """The interface of a group's tiebreak, which selects the surviving array after a link loss."""
 
+    is_abandoned: bool
+
     @property
     def has_lost(self) -> bool:
         """True if the peer has won at the witness, and that result still applies."""

@@ -51,8 +51,8 @@ Power loss: an array may take part in a tiebreak afterwards only if it had no un
 ``target.replication.replica.save_state`` keeps the evidence, and ``storage_model.pair.restart`` has the rules.
 """
 
-from asyncio import Task, create_task, gather
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from asyncio import Task, create_task
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from types import MappingProxyType
@@ -69,6 +69,7 @@ from target.replication.control.group import PairGroup
 from target.replication.control.pair import Pair
 from target.replication.failover.arbiter_selection import ArbiterSelection, WitnessHealth
 from target.replication.failover.forced_takeover import ForcedTakeover, TakeoverRegisters
+from target.replication.failover.handover_queue import HandoverQueue
 from target.replication.failover.host_reach import HostReach
 from target.replication.failover.planned_stop import PlannedStop
 from target.replication.failover.self_fencing import SelfFencing
@@ -111,9 +112,10 @@ class FailoverMonitor:
         self._self_fencing = self_fencing
         self._is_witness_responding_at_peer = False
         self._hosts = HostReach(controls, sleep)
-        self._is_stopping = False
+        self._stop_flags = HeartbeatFlag.NONE
         self._is_peer_stopping = False
         self._busy_pairs: set[str] = set()  # those that may have disk I/O in flight
+        self._quorum_pairs: list[str] = []  # so that the tiebreak of each group need not visit all pairs
         self._heartbeats: Task[None] | None = None
         self._self_fencing_tasks = BackgroundTasks("self-fencing")
 
@@ -127,6 +129,8 @@ class FailoverMonitor:
 
         Call this after the pairs have been added to their groups and before they are started.
         """
+        self._quorum_pairs = [name for name, each in self._controls.items() if each.replica.identity.is_quorum]
+
         for group in groups:
             if group.tiebreak is not None:
                 continue
@@ -139,6 +143,7 @@ class FailoverMonitor:
                 self._sleep,
                 self._can_save,
                 self._controls,
+                find_quorum_site=self._find_quorum_site,
                 claims=self._claims,
                 busy_pairs=self._busy_pairs,
                 lacks_hosts=self._hosts.lacks_hosts,
@@ -149,6 +154,9 @@ class FailoverMonitor:
             # All groups share one heartbeat loop, which the first of them starts.
             if self._heartbeats is None:
                 self._heartbeats = create_task(self._heartbeat_loop())
+
+    def _find_quorum_site(self) -> str:
+        return _quorum_site(self._controls[name].replica for name in self._quorum_pairs if name in self._controls)
 
     def _can_save(self) -> bool:
         return self._self_fencing.is_state_directory_usable
@@ -197,9 +205,7 @@ class FailoverMonitor:
 
         if self._hosts.has_hosts:
             flags |= HeartbeatFlag.HAS_HOSTS
-        if self._is_stopping:
-            flags |= HeartbeatFlag.STOPPING
-        return flags
+        return flags | self._stop_flags
 
     def on_heartbeat(self, frame: Frame) -> None:
         """Record the peer's flags, witness state, sequence number and acknowledgement from a HEARTBEAT frame."""
@@ -209,6 +215,7 @@ class FailoverMonitor:
         self._is_witness_responding_at_peer = bool(frame.flags & HeartbeatFlag.WITNESS_RESPONDING)
         self._is_peer_stopping = bool(frame.flags & HeartbeatFlag.STOPPING)
         self._hosts.on_peer_report(has_hosts=bool(frame.flags & HeartbeatFlag.HAS_HOSTS))
+        self._heartbeat.is_peer_leaving = bool(frame.flags & HeartbeatFlag.LEAVING)
         self._heartbeat.last_received = frame.epoch
         self._heartbeat.on_ack(frame.heartbeat_ack)
 
@@ -221,32 +228,28 @@ class FailoverMonitor:
 
     async def wait_for_resyncs(self, clock: Clock, report: Callable[[str], None]) -> None:
         """Announce a planned stop to the peer, and wait as :meth:`PlannedStop.wait` does."""
-        self._is_stopping = True
+        self._stop_flags |= HeartbeatFlag.STOPPING
         self.send_heartbeat()
 
         if not self._link.is_up:
             self._is_peer_stopping = False  # it may have started again since its last heartbeat
         await PlannedStop(self._controls, lambda: self._is_peer_stopping, clock, self._sleep).wait(report)
 
-    async def stop(self, groups: Iterable[PairGroup]) -> None:
+    async def stop(self, groups: Collection[PairGroup]) -> None:
         """Stop the failover tasks for a planned shutdown, and let the peer take over ``groups``.
 
         Call this while the link is still up. If a handover fails, the peer runs the tiebreak, as after a crash.
         """
-        await gather(*map(_leave, groups))
+        if groups:
+            self._stop_flags |= HeartbeatFlag.LEAVING
+            self.send_heartbeat()
+            await HandoverQueue(groups).run()
+
         if self._heartbeats is not None:
             self._heartbeats.cancel()
         self._hosts.stop()
         await self._claims.stop()
         await self._self_fencing_tasks.stop()
-
-
-async def _leave(group: PairGroup) -> None:
-    if group.tiebreak is not None:
-        was_partitioned = group.replicas.is_partitioned
-        await group.tiebreak.stop()
-        if not was_partitioned:  # otherwise the peer may no longer be in sync
-            await group.hand_over()
 
 
 def enable_failover(
@@ -256,6 +259,7 @@ def enable_failover(
     sleep: Callable[[float], Awaitable[None]],
     can_save: Callable[[], bool] = lambda: True,
     controls: Mapping[str, PairControl] = MappingProxyType({}),
+    find_quorum_site: Callable[[], str] = lambda: "",
     claims: TiebreakRegisters | None = None,
     busy_pairs: set[str] | None = None,
     lacks_hosts: Callable[[], bool] = lambda: False,
@@ -264,7 +268,7 @@ def enable_failover(
 
     ``can_save`` returns False while this array cannot write to its state directory, and so must not take over.
     ``controls`` is the live mapping of the array's pairs. The site that owns the group's quorum disk gets a head start
-    in the tiebreak. If there is no such site, the owner of the quorum disks among ``controls`` gets it.
+    in the tiebreak. If there is no such site, the one whose serial number ``find_quorum_site`` returns gets it.
     ``claims``, if given, replaces ``witness`` for the tiebreak's reads and writes of registers.
     ``busy_pairs``, if given, collects the names of the pairs whose disk watchdogs need ticks.
     ``lacks_hosts`` returns True while hosts seem to reach only the peer, which then gets the head start.
@@ -291,7 +295,7 @@ def enable_failover(
     def preferred_serial() -> str:
         if not group.is_active_active:
             return ""  # prefer the P-VOL's array, which all hosts of an active/passive group use
-        return _quorum_site(group.replicas.values()) or _quorum_site(each.replica for each in controls.values())
+        return _quorum_site(group.replicas.values()) or find_quorum_site()
 
     group.attach_tiebreak(
         Tiebreak(

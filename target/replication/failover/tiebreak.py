@@ -96,6 +96,8 @@ class Tiebreak:
         self._resolved = Event()  # wakes the held commands that are inside the write gate
         self._released = Event()  # wakes the other held commands
         self._is_stopping = False
+        self.is_abandoned = False
+        """True if a fault has needed a tiebreak, which the stop of the array has cancelled or prevented."""
         self._result_text = ""
         self._has_lost = False
         self._tasks = BackgroundTasks(f"pair {', '.join(replicas)}")
@@ -138,7 +140,9 @@ class Tiebreak:
 
     def start(self, reason: str) -> None:
         """Mark the group as partitioned and start the tiebreak, unless one is running or the array is stopping."""
-        if self._task is None and not self._is_stopping:
+        if self._is_stopping:
+            self.is_abandoned = True
+        elif self._task is None:
             self._resolved = Event()
             self._has_lost = False
             self._replicas.is_partitioned = True
@@ -148,6 +152,7 @@ class Tiebreak:
     async def stop(self) -> None:
         """Cancel a running tiebreak and start no new one."""
         self._is_stopping = True
+        self.is_abandoned |= self._replicas.is_partitioned
         await self._tasks.stop()
 
     def wake_waiters(self) -> None:

@@ -35,6 +35,8 @@ class Heartbeat:
         self._granted_for = 0  # the peer heartbeat that was acknowledged at _granted_at
         self.last_received = 0
         """The sequence number of the latest heartbeat from the peer, or 0 if there is none."""
+        self.is_peer_leaving = False
+        """Whether that heartbeat has announced the handovers of a planned stop."""
 
     def next_sequence(self) -> int:
         """Record that a heartbeat is being sent now, and return its sequence number.
@@ -63,6 +65,7 @@ class Heartbeat:
         self._sent.clear()
         self._lease_start = -inf
         self._granted_for = self.last_received = 0
+        self.is_peer_leaving = False
 
     def is_fresh(self, number: int) -> bool:
         """Return whether heartbeat ``number`` was sent less than ``MAX_FORWARD_AGE_SECONDS`` ago."""

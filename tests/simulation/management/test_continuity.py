@@ -12,7 +12,8 @@ from storage_model.pair.timeouts import NO_HOST_DELAY_SECONDS, STOP_ESTIMATE_SEC
 from target.api.health_report import Kind
 from target.health.monitor import SECOND_LOGIN_SECONDS
 from target.health.write_watch import REJECTION_SECONDS
-from target.replication.failover import planned_stop
+from target.replication.control.group import PairGroup
+from target.replication.failover import handover_queue, planned_stop
 from target.replication.replica import failover_state
 from tests.simulation.management.steps import GOOD_DATA, NEW_DATA, Scenario, fill, has_data, query
 from tests.simulation.management.world import ADDRESSES, World
@@ -135,6 +136,52 @@ async def copy_without_automatic_failover(world: World) -> None:
 @pytest.mark.parametrize("scenario", [absent_peer, slow_copy, stopping_peer, copy_without_automatic_failover])
 def test_stop_does_not_wait_in_vain(simulate: Simulate, scenario: Scenario) -> None:
     simulate(scenario)
+
+
+async def stop_with_slow_handovers(world: World) -> None:
+    """The first groups have been handed over for longer than the peer waits before it retries a resync."""
+    await add_volume(world)
+    await world.must("volume add other 1M --active-active")
+    hand_over = PairGroup.hand_over
+    started: dict[str, float] = {}
+
+    async def hand_over_slowly(group: PairGroup) -> bool:
+        started[group.replicas.name] = time.monotonic()
+        await asyncio.sleep(5)
+        return await hand_over(group)
+
+    with (
+        patch.object(handover_queue, "MAX_CONCURRENT_HANDOVERS", 1),
+        patch.object(PairGroup, "hand_over", hand_over_slowly),
+    ):
+        await stop_service(world, "berlin")
+
+    assert started["app"] + 5 <= min(started["db"], started["other"])  # its hosts are waiting
+    peer = world.sites["paris"].array.peer
+    assert peer is not None
+    assert all(failover_state.is_standalone(peer.controls[name].replica) for name in ("app", "db", "other"))
+
+    await world.sites["berlin"].start_and_wait()
+    await world.must("pair wait app protected")
+
+
+def test_groups_are_handed_over_in_turn_and_need_no_tiebreak(simulate: Simulate) -> None:
+    simulate(stop_with_slow_handovers)
+
+
+async def stop_with_failing_handovers(world: World) -> None:
+    await add_volume(world)
+    with (
+        patch.multiple(handover_queue, MAX_CONCURRENT_HANDOVERS=1, MAX_CONSECUTIVE_FAILURES=1),
+        patch.object(PairGroup, "hand_over", return_value=False) as hand_over,
+    ):
+        await stop_service(world, "berlin")
+    assert hand_over.call_count == 1
+    assert (await wait_for_winner(world))[0] == "paris"
+
+
+def test_stop_leaves_the_groups_to_the_tiebreak_if_handovers_keep_failing(simulate: Simulate) -> None:
+    simulate(stop_with_failing_handovers)
 
 
 # The head start at the witness
