@@ -123,6 +123,8 @@ class VolumeResult(VolumeSummary, frozen=True, kw_only=True):
     """All volumes of the group, if the command applied to them all. The other fields then describe one of them."""
     has_new_group: bool = False
     """True if the command has created ``group``, other than the default one with the volume's name."""
+    read_delay_seconds: float | None = None
+    """The round trip of the link, if ``volume add`` has found it long, and each read of the volume waits for it."""
     wwid_changes: WwidChanges = WwidChanges()
 
 

@@ -261,6 +261,12 @@ def _format_added(args: argparse.Namespace, result: VolumeResult) -> str:
     lines = [_format_volume(result, "added", "exists")]
     if args.wwid and result.is_changed:
         lines.append("warning: the disk's by-id links without this WWID change; --identity would keep them all")
+    if result.read_delay_seconds is not None:
+        lines += [
+            f"note: each read waits for the other site, a round trip of {1000 * result.read_delay_seconds:.1f} ms",
+            f"  To read without that wait: pairvol volume set {result.group} --reads lease",
+            "  Hosts can then read stale data after a site's machine was paused, as a VM can be.",
+        ]
     return "\n".join(lines)
 
 
