@@ -37,6 +37,7 @@ from target.replication.data_path.status_report import build_pair_status
 from target.replication.link.rpc import RpcConnection, RpcHandler, reject_call
 from target.replication.replica import local_disk
 from target.replication.witness.store import WitnessClient
+from target.runtime.report_turns import ReportTurns
 from target.scsi.device_server import DeviceServer
 from target.scsi.fault_hooks import FaultHooks
 from target.scsi.unit.logical_unit import LogicalUnit
@@ -126,6 +127,7 @@ class Array:
         self.portal.peer_portals = self.server.peer_portals
         self.server.transports.append(self.portal)
 
+        self.report_turns = ReportTurns()
         self._health: HealthSource = create_health(self)
         self._verify_schedule = VerifySchedule(self.volumes, storage.verifications, self._health)
         self._management: RpcHandler = reject_call

@@ -247,6 +247,7 @@ class HealthMonitor:
         self._list_initiators = array.list_initiators
         self._list_quorum_hosts = partial(list_quorum_hosts, array.portal)
         self._events = array.history
+        self._turns = array.report_turns
 
         self._level_events = HealthEvents(array.history)
         self._evaluation = PeriodicEvaluation()
@@ -329,14 +330,17 @@ class HealthMonitor:
     def publish(self) -> SiteFacts:
         """Gather and return this array's facts, and send them to the peer if they have changed."""
         facts = self._gather(self.decode_peer_facts())
+        self._send(facts)
+        return facts
+
+    def _send(self, facts: SiteFacts) -> None:
         peer = self._remote.peer
         if peer is not None and self._published != (peer, facts):
             self._published = peer, facts
             peer.publish_facts(facts.encode())
-        return facts
 
     def on_session_changed(self, mask: LunMask) -> None:
-        """Publish the facts without waiting for the next sample, if the session is that of a shim or of its host.
+        """Publish the hosts of quorum disks before the next sample, if the session is that of a shim or of its host.
 
         A script that starts a shim and then runs ``pairvol health`` at the peer would otherwise find the shim missing.
         """
@@ -347,9 +351,17 @@ class HealthMonitor:
             asyncio.get_running_loop().call_soon(self._publish_sessions)  # once for a burst of sessions
 
     def _publish_sessions(self) -> None:
+        """Update only those hosts in the published facts, because a login must not observe every volume."""
         self._is_publication_scheduled = False
-        if self._is_running:
-            self.publish()
+        if not self._is_running or self._published is None:
+            return
+
+        _, facts = self._published
+        volumes = (
+            replace(each, quorum_hosts=self._list_quorum_hosts(each.lun)) if each.quorum_hosts else each
+            for each in facts.volumes
+        )
+        self._send(replace(facts, volumes=tuple(volumes)))
 
     async def _sample_forever(self) -> None:
         """Watch the disks and the activity at each tick, and publish and evaluate the facts when the pace allows."""
@@ -366,6 +378,7 @@ class HealthMonitor:
 
             should_sample, should_check = self._pace.tick(len(self._volumes.units), time.monotonic())
             if should_sample:
+                await self._turns.take()
                 self.sample_count += 1
                 facts = self.publish()
                 self._history.expire()

@@ -151,7 +151,7 @@ def _metrics() -> str:
         status["health"]["schedules"] = [ScheduleSummary(backup, "", 0, False, "", "", "").as_json()]
         node = NodeHealth("node1", "", is_owner=True, can_take_over=True, reason="")
         status["health"]["clusters"] = [ClusterHealth("shop", "quorum", "", (node,)).as_json()]
-        text = pair.a.thread.call(lambda: render_metrics(status, array.units)).decode()
+        text = pair.a.thread.call(lambda: b"".join(render_metrics(status, array.units))).decode()
     rows = []
     for family in text_string_to_metric_families(text):
         name = f"{family.name}_total" if family.type == "counter" else family.name

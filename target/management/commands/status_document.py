@@ -1,11 +1,13 @@
 """The status document behind the web UI and the metrics. [IO]"""
 
 import time
+from dataclasses import replace
 from typing import Any
 
 from storage_model.nexus import ITNexus
 from storage_model.protocol.pair_json import pair_as_json
 from target.api.array_report import ArrayReport
+from target.api.health_report import Health
 from target.array.array import Array
 
 UNRESTRICTED_NEXUS = ITNexus("", bytes(6))
@@ -18,7 +20,9 @@ def report_array(array: Array) -> dict[str, Any]:
 
 
 def _omit_health(report: ArrayReport) -> dict[str, Any]:
-    return {key: value for key, value in report.as_json().items() if key != "health"}
+    document = replace(report, health=Health()).as_json()  # the health is most of the report
+    del document["health"]
+    return document
 
 
 def build_status(array: Array) -> dict[str, Any]:

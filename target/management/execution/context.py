@@ -481,15 +481,17 @@ class CommandHandler(Generic[RequestT, ResultT]):
 
     async def execute(self, context: Context, arguments: JsonObject) -> JsonObject:
         """Run the command, and return its encoded result or, in a dry run, its plan."""
+        if self.is_read_only:
+            return await self._report(replace(context, _approval=_Approval()), arguments)
+
         # All changing commands share the options that decide on the plan, so those are not fields of the request.
         arguments = dict(arguments)
         approval = _Approval()
-        if not self.is_read_only:
-            approval.is_dry_run = _decode(f"{self.name}: {DRY_RUN}", bool, arguments.pop(DRY_RUN, False))
-            is_forced = _decode(f"{self.name}: {FORCE}", bool, arguments.pop(FORCE, False))
-            accepted = _decode(f"{self.name}: {ACCEPT}", list[str], arguments.pop(ACCEPT, []))
-            approval.consent = Consent.parse(accepted, is_forced=is_forced)
-            approval.advice_id = _decode(f"{self.name}: {ADVICE}", str, arguments.pop(ADVICE, ""))
+        approval.is_dry_run = _decode(f"{self.name}: {DRY_RUN}", bool, arguments.pop(DRY_RUN, False))
+        is_forced = _decode(f"{self.name}: {FORCE}", bool, arguments.pop(FORCE, False))
+        accepted = _decode(f"{self.name}: {ACCEPT}", list[str], arguments.pop(ACCEPT, []))
+        approval.consent = Consent.parse(accepted, is_forced=is_forced)
+        approval.advice_id = _decode(f"{self.name}: {ADVICE}", str, arguments.pop(ADVICE, ""))
 
         request = _decode(self.name, self.spec.request, arguments)
         context = replace(context, _approval=approval)
@@ -499,9 +501,7 @@ class CommandHandler(Generic[RequestT, ResultT]):
         except DryRunEnded as ended:
             return ended.plan.as_json() | {IS_CHANGED: not ended.plan.is_empty}
 
-        document: JsonObject = result.as_json() if isinstance(result, Message) else to_json_value(result)
-        if self.is_read_only:
-            return document
+        document = _encode_result(result)
         context.require_plan()
         return document | {IS_CHANGED: approval.has_changes}
 
@@ -527,6 +527,17 @@ class CommandHandler(Generic[RequestT, ResultT]):
                 raise error.within(f"done for {', '.join(results)}, but not for {name}") from None
         return list(results.values())
 
+    async def _report(self, context: Context, arguments: JsonObject) -> JsonObject:
+        request = _decode(self.name, self.spec.request, arguments)
+        await context.array.report_turns.take()
+        result = await self.function(context, request)
+        await context.array.report_turns.take()
+        return _encode_result(result)
+
+
+def _encode_result(result: object) -> JsonObject:
+    return result.as_json() if isinstance(result, Message) else to_json_value(result)
+
 
 @dataclass(frozen=True, slots=True)
 class Step(Generic[RequestT, ResultT]):
@@ -544,6 +555,8 @@ class Step(Generic[RequestT, ResultT]):
 
     async def execute(self, context: Context, arguments: JsonObject) -> JsonObject:
         """Run the step for the peer."""
+        if self.is_read_only:
+            await context.array.report_turns.take()
         return {"value": to_json_value(await self.function(context, _decode(self.name, self.request, arguments)))}
 
 

@@ -32,7 +32,7 @@ async def bench() -> AsyncIterator[Bench]:
     def call_soon(receive: Callable[[Frame], None], frame: Frame) -> None:
         asyncio.get_running_loop().call_soon(receive, frame)
 
-    array = Mock()
+    array = Mock(report_turns=AsyncMock())
     array.config.serial = "30095"
     array.config.remote_copy.peer_serial = "30096"
     array.config.state_dir = None

@@ -43,7 +43,7 @@ class Bench:
     """A context, and a command that presents a given plan."""
 
     def __init__(self) -> None:
-        array = Mock()
+        array = Mock(report_turns=AsyncMock())
         self.reloader = AsyncMock()
         array.config.site_name = "london"
         array.config.state_dir = None

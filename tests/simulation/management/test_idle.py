@@ -24,9 +24,11 @@ from target.health import pace as health_pace
 from target.health.monitor import SAMPLE_SECONDS, HealthMonitor
 from target.health.pace import QUIET_SECONDS, HealthPace
 from target.management.commands.status_document import build_status
+from target.management.services.web import metrics
 from target.scsi.unit.lun_mask import LunMask, Role
-from tests.simulation.management.steps import Scenario
+from tests.simulation.management.steps import Scenario, query
 from tests.simulation.management.world import World
+from tests.simulation.management.writer import Writer
 
 _IDLE_SECONDS = 20
 
@@ -138,9 +140,36 @@ async def login_of_a_host_ends_the_pauses_but_that_of_a_monitor_does_not(world: 
             assert abs(monitor.sample_count - before - expected) <= 1
 
 
+async def login_of_a_node_reaches_the_peer_without_a_pass_over_the_volumes(world: World) -> None:
+    await world.must("volume add quorum 16M --quorum")
+    node = Writer(world, await query(world, "host add iqn.2026-11.org.example:n --near berlin --volume quorum db"))
+    with (
+        patch.object(HealthPace, "tick", return_value=(False, False)),
+        _spy(HealthMonitor, "_observe_volume") as observed,
+    ):
+        node.start()
+        await asyncio.sleep(1)
+    await node.stop()
+
+    facts = world.sites["paris"].array._health.decode_peer_facts()
+    assert facts is not None and not observed.called
+    assert [host.is_logged_in for volume in facts.volumes for host in volume.quorum_hosts] == [True]
+
+
+async def metrics_are_the_same_in_parts_of_any_size(world: World) -> None:
+    array = world.sites["berlin"].array
+    status = build_status(array)
+    whole = b"".join(metrics.render_metrics(status, array.units))
+    with patch.multiple(metrics, _SAMPLES_PER_CALL=2, _PART_BYTES=100):
+        parts = list(metrics.render_metrics(status, array.units))
+    assert b"".join(parts) == whole and max(map(len, parts)) < len(whole) / 5
+
+
 @pytest.mark.parametrize(
     "scenario",
     [
+        login_of_a_node_reaches_the_peer_without_a_pass_over_the_volumes,
+        metrics_are_the_same_in_parts_of_any_size,
         idle_sites_only_sample_although_a_log_file_grows,
         change_reaches_commands_at_once_and_the_events_with_the_next_sample,
         logged_failure_ends_the_pauses_of_a_large_quiet_array,

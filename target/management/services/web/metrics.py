@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from copy import copy
 from itertools import accumulate
 from typing import Any
 
@@ -14,6 +15,7 @@ from prometheus_client.metrics_core import (
     Metric,
 )
 from prometheus_client.registry import Collector
+from prometheus_client.samples import Sample
 
 from storage_model.pair.states import PairState
 from target.api.health_report import ClusterHealth, Health, Kind, ScheduleSummary
@@ -21,6 +23,8 @@ from target.api.site_facts import SnapshotFacts
 from target.scsi.unit.io_statistics import LATENCY_BUCKETS_SECONDS
 from target.scsi.unit.logical_unit import LogicalUnit
 
+_SAMPLES_PER_CALL = 500
+_PART_BYTES = 256 << 10
 _IO_COUNTERS = (
     ("pairvol_reads", "reads", "Read commands from hosts."),
     ("pairvol_read_bytes", "read_bytes", "Bytes that hosts have read."),
@@ -80,11 +84,35 @@ _PROBLEM_KINDS = (
 """The values of the ``kind`` label of ``pairvol_pair_trouble``; each is a key of ``pairvol --json``."""
 
 
-def render_metrics(status: Mapping[str, Any], units: Mapping[int, LogicalUnit]) -> bytes:
-    """Return the body of ``/metrics`` in the Prometheus text format."""
+def render_metrics(status: Mapping[str, Any], units: Mapping[int, LogicalUnit]) -> Iterator[bytes]:
+    """Yield the body of ``/metrics`` in the Prometheus text format, in parts of about ``_PART_BYTES``."""
+    text = b""
+    for family in _Collector(status, units).collect():
+        header = _render(family, [])
+        text += header
+        for start in range(0, len(family.samples), _SAMPLES_PER_CALL):
+            text += _render(family, family.samples[start : start + _SAMPLES_PER_CALL]).removeprefix(header)
+            if len(text) >= _PART_BYTES:
+                yield text
+                text = b""
+    yield text
+
+
+def _render(family: Metric, samples: list[Sample]) -> bytes:
+    """Return the HELP and TYPE lines of ``family``, and ``samples``."""
+    part = copy(family)
+    part.samples = samples
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(_Collector(status, units))
+    registry.register(_OneFamily(part))
     return generate_latest(registry)
+
+
+class _OneFamily(Collector):
+    def __init__(self, family: Metric) -> None:
+        self._family = family
+
+    def collect(self) -> Iterator[Metric]:
+        yield self._family
 
 
 def _collect_health(health: Health) -> Iterator[Metric]:
@@ -158,7 +186,7 @@ def _collect_snapshots(snapshots: Sequence[SnapshotFacts]) -> Iterator[Metric]:
         yield family
 
 
-class _Collector(Collector):
+class _Collector:
     def __init__(self, status: Mapping[str, Any], units: Mapping[int, LogicalUnit]) -> None:
         self._units = units
         self._status = status

@@ -155,10 +155,17 @@ class WebServer:
         )
 
     async def _get_metrics(self, request: web.Request) -> web.Response:
-        return web.Response(
-            body=render_metrics(build_status(self._array), self._array.units),
-            content_type="text/plain",
-        )
+        turns = self._array.report_turns
+        await turns.take()
+        status = build_status(self._array)
+        units = dict(self._array.units)  # a reload may remove one meanwhile
+
+        parts = []
+        await turns.take()
+        for part in render_metrics(status, units):
+            parts.append(part)
+            await turns.take()
+        return web.Response(body=b"".join(parts), content_type="text/plain")
 
     async def _get_load(self, request: web.Request) -> web.Response:
         """Serve the last hour's load of the link, and of the volume in the query parameter ``volume``, or of all."""
@@ -171,8 +178,11 @@ class WebServer:
         loop.
         """
         other = {} if "alone" in request.query else {"other": await self._get_peer_status()}
-        status = build_status(self._array) | other  # after the wait for the peer, so that it is current
+        await self._array.report_turns.take()
+        status = build_status(self._array) | other  # after the waits, so that it is current
         status["events"] = [event.as_json() for event in self._array.history.list_latest(MAX_EVENTS)]
+
+        await self._array.report_turns.take()
         return web.json_response(status)
 
     async def _get_peer_status(self) -> Any:

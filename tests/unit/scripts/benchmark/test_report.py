@@ -9,10 +9,10 @@ import pytest
 from scripts.benchmark import chart, timeline
 from scripts.benchmark.background import Background, Impact
 from scripts.benchmark.chart import Contender
+from scripts.benchmark.figures import Figure
 from scripts.benchmark.programs import Trace
 from scripts.benchmark.report import BAR_CHART, PAGE_PARTS, PUBLISHED, TIMELINE_CHART, Origin, Report
 from scripts.benchmark.rows import GIB, MAIN_ROWS, MIB, OTHER_ROWS, Load, Row, Run, Volume
-from scripts.benchmark.scale import Figure
 from scripts.benchmark.servers import Result
 from tests.support.pages import ROOT
 

@@ -83,7 +83,7 @@ async def test_idle_http_clients_are_evicted(tmp_path: Path) -> None:
 
 def test_metrics_report_host_io_latency_and_claims(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
     def scraped(site: Site) -> str:
-        return site.thread.call(lambda: metrics_of(build_status(site.array), site.array.units)).decode()
+        return site.thread.call(lambda: b"".join(metrics_of(build_status(site.array), site.array.units))).decode()
 
     with closing(ArrayPair(tmp_path)) as pair:
         for site in (pair.a, pair.b):
