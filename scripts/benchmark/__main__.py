@@ -55,7 +55,7 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     extent = parser.add_mutually_exclusive_group()
-    extent.add_argument("--all", action="store_true", help="measure everything but --check (27 minutes)")
+    extent.add_argument("--all", action="store_true", help="measure everything but --check (34 minutes)")
     extent.add_argument("--check", action="store_true", help="test wide regression limits, for CI (1 minute)")
     extent.add_argument("--only", nargs="+", metavar="TEXT", help="run the rows whose names contain any of these texts")
     extent.add_argument(
@@ -77,7 +77,7 @@ def _parser() -> argparse.ArgumentParser:
         "--workloads",
         nargs="*",
         metavar="TEXT",
-        help="measure database commits, snapshots and a quorum disk (6 minutes), or only the rows whose names contain "
+        help="measure commits, snapshots, a cluster and 500 volumes (13 minutes), or only the rows whose names contain "
         f"any of these texts, such as: pgbench, commits, {', '.join(workloads.EXPERIMENTS)}",
     )
     parser.add_argument(

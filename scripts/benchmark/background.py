@@ -13,10 +13,10 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple, Self
 
+from scripts.benchmark.figures import Figure, Figures
 from scripts.benchmark.measured_sites import DISTANT, MeasuredSites, Setup, SharedVolume, wait_for_state
 from scripts.benchmark.programs import Trace
 from scripts.benchmark.rows import GIB, KIB, MIB, TIB, Load, format_size
-from scripts.benchmark.scale import Figure, Figures
 from scripts.benchmark.timeline import Phase, Timeline
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.pair.dirty_bitmap import REGION_BYTES

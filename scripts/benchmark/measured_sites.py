@@ -19,6 +19,7 @@ from scripts.harness.witness import EtcdProcess
 from storage_model.options.token import VaultToken
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import HostService, PairStatus
+from target.testing.harness.arrays import Shim
 from target.testing.harness.processes import ProcessFailed, free_port, running
 from target.testing.harness.waiting import wait_until
 
@@ -27,6 +28,8 @@ TIMEOUT_SECONDS = 300.0
 ACTIVE_ACTIVE = "active/active"
 ACTIVE_PASSIVE = "active/passive"
 LOCAL = "local"
+QUORUM_LUN = 0
+DATA_LUN = 1
 _POLL_SECONDS = 0.05
 _COPIED = re.compile(r"(\d+) bytes sent, (\d+) fetched, in ([\d.]+) s")
 
@@ -137,6 +140,19 @@ class MeasuredSites(ManagedSites):
         volume = await self.add_volume(name, size_bytes, mode)
         await self.overwrite(volume, size_bytes)
         return volume
+
+    async def add_cluster(self, data_bytes: int) -> None:
+        """Add the group ``cluster`` as in ``pacemaker.md``, with the volumes ``quorum`` and ``data``."""
+        add_volume = partial(self.berlin.manage, "volume add", mode=ACTIVE_PASSIVE, group="cluster")
+        await add_volume(name="quorum", size="16M", lun=QUORUM_LUN, quorum=True)
+        await add_volume(name="data", size=str(data_bytes), lun=DATA_LUN)
+
+    async def add_node(self, host: str, site: str) -> Shim:
+        """Add a node of that cluster near ``site``, and return its running shim."""
+        volumes = ["quorum", "data"]
+        added = await self.berlin.manage("host add", name=host, near=site, volumes=volumes, chap=False, force=True)
+        shim = Shim(self.directory, added["shim"]["token"], "--listen=127.0.0.1:0", name=f"shim-{site}")
+        return await self._stack.enter_async_context(running(self._setup.build.select(shim)))
 
     async def replicate(self, volume: SharedVolume, mode: str) -> Copy:
         """Replicate a local volume, and return the statistics of its initial copy."""

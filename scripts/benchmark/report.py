@@ -10,8 +10,8 @@ import msgspec
 from scripts.benchmark import chart, commits, timeline
 from scripts.benchmark.background import Background, Impact
 from scripts.benchmark.chart import Contender, format_figure
+from scripts.benchmark.figures import Figure, Figures
 from scripts.benchmark.rows import CHART_RUNS, MAIN_ROWS, MIB, OTHER_ROWS, Row
-from scripts.benchmark.scale import Figure, Figures
 from scripts.benchmark.servers import Result
 from scripts.benchmark.workloads import Workloads
 
@@ -110,7 +110,7 @@ class Report:
     def environment_table(self) -> str:
         parts = {
             "background work": self.background_origin,
-            "databases, snapshots, quorum disk": self.workloads_origin,
+            "databases, snapshots, clusters, large installation": self.workloads_origin,
             "all others": self.origin,
         }
         lines = ([name, origin.commit, origin.environment] for name, origin in parts.items())
@@ -144,6 +144,10 @@ def _add_workloads_caption(part: _Part) -> _Part:
     return lambda report: part(report) + report.workloads_origin.format_caption()
 
 
+def _show_experiment(name: str) -> _Part:
+    return _add_workloads_caption(lambda report: _figure_table(report.workloads.figures.get(name, {})))
+
+
 def _link_timeline(report: Report) -> str:
     return f"![{timeline.describe(report.get_timeline())}\n]({Path(TIMELINE_CHART).name})\n"
 
@@ -156,7 +160,9 @@ PAGE_PARTS: dict[str, _Part] = {
     "bench-postgresql": _add_workloads_caption(lambda report: report.commit_table(commits.RECORDED)),
     "bench-commits": _add_workloads_caption(lambda report: report.commit_table(commits.SYNTHETIC)),
     "bench-snapshots": _add_workloads_caption(Report.snapshot_table),
-    "bench-quorum-disk": _add_workloads_caption(lambda report: _figure_table(report.workloads.figures["quorum"])),
+    "bench-quorum-disk": _show_experiment("quorum"),
+    "bench-read-modes": _show_experiment("reads"),
+    "bench-installation": _show_experiment("installation"),
     "bench-versus-qemu": _add_caption(Report.qemu_table),
     "bench-scale": _add_caption(Report.scale_table),
     "bench-versus-tgt": _add_caption(lambda report: report.table(_VERSUS_TGT)),

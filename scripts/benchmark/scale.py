@@ -4,8 +4,7 @@ The experiments use only processes, pairvol, iSCSI, the logs and the kernel's co
 The pairs are active/active, with TLS and etcd as the witness, and each is its own consistency group.
 
 The sites come from ``init`` and ``join``, but a configuration file adds the thousand volumes, and admits the thousand
-initiators. A thousand ``volume add`` commands would need about an hour of CPU time, because each makes both arrays
-merge, reload, reconcile and assess all their volumes.
+initiators, because that is much faster. ``installation.py`` builds its volumes with commands.
 """
 
 import asyncio
@@ -17,9 +16,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, closing, suppress
 from functools import partial
 from statistics import median
-from typing import NamedTuple
 
 from initiator_shim.pair_client import PairCommandFailed, report_pair_status, send_pair_control
+from scripts.benchmark.figures import Figure, Figures
 from scripts.benchmark.measured_sites import (
     ACTIVE_ACTIVE,
     DISTANT,
@@ -52,23 +51,6 @@ _IDLE_SECONDS = 30.0
 """The length of the idle sample. It must span the periodic health checks, which have a period of up to 20 s."""
 _BUSY_LOOPS = 4
 _VOLCHK_P_VOL_IN_PAIR = 23
-
-
-class Figure(NamedTuple):
-    """A measured value. ``remark`` qualifies it, for example if the operation was cut short."""
-
-    value: float
-    unit: str = ""
-    remark: str = ""
-
-    def __str__(self) -> str:
-        value, unit = (self.value / 3600, "h") if self.unit == "s" and self.value >= 3600 else (self.value, self.unit)
-        number = f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
-        return f"{number} {unit}".strip() + (f" ({self.remark})" if self.remark else "")
-
-
-Figures = dict[str, Figure]
-"""Figures by description."""
 
 
 def _read_cpu_seconds(*arrays: ManagedSite) -> float:

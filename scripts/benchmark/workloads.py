@@ -1,4 +1,4 @@
-"""The costs of a volume with scheduled snapshots and of a quorum disk, each on a new installation."""
+"""The costs of what the guides set up, such as scheduled snapshots and a cluster, each on a new installation."""
 
 import re
 import time
@@ -12,14 +12,15 @@ from statistics import median, quantiles
 from initiator_shim.initiator.task import ScsiOutcome
 from scripts.benchmark.command_traces import BLOCK_BYTES, Command, Operation
 from scripts.benchmark.commits import CommitTime
-from scripts.benchmark.measured_sites import HOST, MeasuredSites, Setup, wait_for_state
+from scripts.benchmark.figures import Figure, Figures
+from scripts.benchmark.installation import installation
+from scripts.benchmark.measured_sites import DATA_LUN, DISTANT, HOST, QUORUM_LUN, MeasuredSites, Setup, wait_for_state
 from scripts.benchmark.rows import CACHED_BYTES, GIB, KIB, MIB, TIB, Load, format_size
-from scripts.benchmark.scale import Figure, Figures
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.standards.scsi_task import ScsiStatus
 from target.demo.disk import DemoDisk, format_outcome
 from target.testing.harness.arrays import Shim
-from target.testing.harness.processes import ProcessFailed, running
+from target.testing.harness.processes import ProcessFailed
 
 _LARGE_VOLUME_BYTES = 4 * TIB
 _DISCARDED_BYTES = 256 * GIB
@@ -28,8 +29,6 @@ _SNAPSHOTS = 31
 """As many as ``--keep 24,7d`` keeps of hourly snapshots."""
 _WRITES_PER_SNAPSHOT = 100
 _WINS_PER_SITE = 50
-_QUORUM_LUN = 0
-_DATA_LUN = 1
 
 
 @dataclass
@@ -81,18 +80,13 @@ async def quorum(setup: Setup) -> Figures:
     """Measure a group of a quorum disk and a data volume, through the shims of a host at each site."""
     span = setup.length(CACHED_BYTES)
     async with MeasuredSites.run(setup) as sites, AsyncExitStack() as stack:
-        manage = sites.berlin.manage
-        add_volume = partial(manage, "volume add", mode="active/passive", group="cluster")
-        await add_volume(name="quorum", size="16M", lun=_QUORUM_LUN, quorum=True)
-        await add_volume(name="data", size=str(span), lun=_DATA_LUN)
+        await sites.add_cluster(span)
 
         shims = {}
         disks = {}
         for site, host in ("paris", f"{HOST}-standby"), ("berlin", HOST):
-            added = await manage("host add", name=host, near=site, volumes=["quorum", "data"], chap=False, force=True)
-            shim = Shim(sites.directory, added["shim"]["token"], "--listen=127.0.0.1:0", name=f"shim-{site}")
-            shims[site] = await stack.enter_async_context(running(setup.build.select(shim)))
-            disks[site] = DemoDisk(stack.enter_context(closing(await shim.connect(host))), _QUORUM_LUN)
+            shim = shims[site] = await sites.add_node(host, site)
+            disks[site] = DemoDisk(stack.enter_context(closing(await shim.connect(host))), QUORUM_LUN)
 
         figures = await _time_ownership(sites, [disks["paris"], disks["berlin"]] * setup.count(_WINS_PER_SITE))
         await _win(sites, disks["berlin"])
@@ -140,7 +134,7 @@ def _summarize(milliseconds: Sequence[float]) -> Figure:
 
 async def _compare_paths(setup: Setup, shim: Shim, site: ManagedSite, span: int) -> Figures:
     """Measure I/O to the data volume through the shim, and directly at the array."""
-    shim_url, direct_url = (f"iscsi://127.0.0.1:{each.port}/{each.iqn}/{_DATA_LUN}" for each in (shim, site))
+    shim_url, direct_url = (f"iscsi://127.0.0.1:{each.port}/{each.iqn}/{DATA_LUN}" for each in (shim, site))
     await setup.programs.sweep(direct_url, span, is_write=True)
 
     figures = {}
@@ -153,6 +147,41 @@ async def _compare_paths(setup: Setup, shim: Shim, site: ManagedSite, span: int)
     return figures
 
 
+async def reads(setup: Setup) -> Figures:
+    """Measure a cluster's data volume in both read modes, through the shim and over the delayed link."""
+    span = setup.length(CACHED_BYTES)
+    single = Load(depth=1, span=span)
+    loads = [
+        single,
+        Load(span=span),
+        Load(length=128 * KIB, depth=2, span=span, is_sequential=True),
+        Load(write_percent=30, length=8 * KIB, span=span),
+    ]
+    copy = Load(write_percent=100, length=MIB, depth=8, span=span, is_sequential=True)
+    run = partial(setup.programs.run, seconds=setup.seconds)
+
+    async def measure(url: str) -> dict[str, float]:
+        await setup.programs.sweep(url, span, is_write=True)
+        iops = {str(load): (await run(url, load)).iops for load in loads}
+        _, sample = await setup.programs.run_during(url, copy, partial(run, url, single))
+        return iops | {f"{single}, beside a file copy": sample.iops}
+
+    async with MeasuredSites.run(setup, DISTANT) as sites:
+        await sites.add_cluster(span)
+        shim = await sites.add_node(HOST, "berlin")
+        url = f"iscsi://127.0.0.1:{shim.port}/{shim.iqn}/{DATA_LUN}"
+        confirmed = await measure(url)
+
+        await sites.berlin.manage("volume set", name="cluster", reads="lease", force=True)
+        await wait_for_state(sites.berlin, "data", "protected")
+        leased = await measure(url)
+
+    return {
+        name: Figure(round(iops), "IOPS", f"{leased[name]:,.0f} with `--reads lease`")
+        for name, iops in confirmed.items()
+    }
+
+
 EXPERIMENTS: dict[str, Callable[[Setup], Awaitable[Figures]]] = {
-    experiment.__name__: experiment for experiment in (discard, memory, quorum)
+    experiment.__name__: experiment for experiment in (discard, memory, quorum, reads, installation)
 }

@@ -17,6 +17,7 @@ from scripts.benchmark import background, operations, scale
 from scripts.benchmark.background import Background, Impact
 from scripts.benchmark.builds import THIS_BUILD
 from scripts.benchmark.command_traces import BLOCK_BYTES, Command, Operation, build_fill
+from scripts.benchmark.figures import Figure
 from scripts.benchmark.measured_sites import Setup
 from scripts.benchmark.programs import Programs, replicating_qemu
 from scripts.benchmark.report import PUBLISHED, Origin, Report
@@ -104,7 +105,8 @@ async def test_qemu_writes_both_files(require_tool: Callable[[str], str], tools:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "count"), [("volumes", 12), ("sessions", 2), ("verify", 3), ("snapshot", 2), ("zeroing", 2)]
+    ("name", "count"),
+    [("volumes", 12), ("sessions", 2), ("verify", 3), ("snapshot", 2), ("zeroing", 2)],
 )
 def test_scale_experiment_reports_its_figures(
     require_tool: Callable[[str], str], tools: None, tmp_path: Path, name: str, count: int
@@ -139,7 +141,7 @@ def test_background_experiments_trace_a_failover_and_distant_copies(tools: None,
 def test_publishing_the_background_part_keeps_the_other_results(
     tools: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    measured = Background({"a resync": Impact(1, 2)}, {"latency": scale.Figure(3, "ms")})
+    measured = Background({"a resync": Impact(1, 2)}, {"latency": Figure(3, "ms")})
     results = tmp_path / "results.json"
     before = replace(Report.load(PUBLISHED), background_origin=Origin())
     before.save(results)
@@ -280,8 +282,10 @@ def test_workloads_have_a_slow_link_and_slow_disks_and_win_the_quorum_disk(tools
     directory.mkdir()
     options = f"--directory={directory}", f"--json={results}", "--size=0.02"
     row = "pgbench, 8 clients: 2 ms link, slow disks"
-    assert command.main([*SHORT, *options, "--workloads", row, "quorum"]) == 0
+    assert command.main([*SHORT, *options, "--workloads", row, "quorum", "reads", "installation"]) == 0
     measured = Report.load(results).workloads
     assert list(measured.commits) == [row] and len(measured.figures["quorum"]) == 8
+    assert measured.figures["installation"]["orderly stop: tiebreaks"].value == 0
+    assert measured.figures["installation"]["site loss: tiebreaks"].value > 0
     assert measured.commits[row].milliseconds > 4 and measured.commits[row].tgt.milliseconds > 2
     assert processes_in(directory) == [] and list(directory.iterdir()) == []

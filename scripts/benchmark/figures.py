@@ -1,0 +1,20 @@
+"""The results of an experiment."""
+
+from typing import NamedTuple
+
+
+class Figure(NamedTuple):
+    """A measured value. ``remark`` qualifies it, for example if the operation was cut short."""
+
+    value: float
+    unit: str = ""
+    remark: str = ""
+
+    def __str__(self) -> str:
+        value, unit = (self.value / 3600, "h") if self.unit == "s" and self.value >= 3600 else (self.value, self.unit)
+        number = f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+        return f"{number} {unit}".strip() + (f" ({self.remark})" if self.remark else "")
+
+
+Figures = dict[str, Figure]
+"""Figures by description."""
