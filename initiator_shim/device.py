@@ -300,10 +300,10 @@ def make_credentials(chap: Sequence[str]) -> ChapCredentials:
     """Convert the ``chap`` argument of a script or a test. Raises UserError."""
     match chap:
         case [str(user), str(secret)]:
-            return ChapCredentials(user, make_secret(secret.encode(), "chap"))
+            return ChapCredentials(user, make_secret(secret.encode(), "chap", minimum=1))
         case [str(user), str(secret), str(target_user), str(target_secret)]:
-            mutual = make_secret(target_secret.encode(), "chap")
-            return ChapCredentials(user, make_secret(secret.encode(), "chap"), target_user, mutual)
+            mutual = make_secret(target_secret.encode(), "chap", minimum=1)
+            return ChapCredentials(user, make_secret(secret.encode(), "chap", minimum=1), target_user, mutual)
     raise UserError("chap must be (user, secret), or (user, secret, target user, target secret) for mutual CHAP")
 
 

@@ -5,6 +5,7 @@ Every error is a UserError that names the key and the file or variable, and neve
 
 import os
 import stat
+from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.options.secret import (
@@ -16,6 +17,7 @@ from storage_model.options.secret import (
     make_secret,
 )
 from storage_model.process.locations import SYSTEM_STATE_DIR, fix_for_path
+from storage_model.process.pod_group import has_pod_group
 
 _MAX_PRIVATE_KEY_BYTES = 64 << 10
 
@@ -46,12 +48,17 @@ def read_secret_file(source: SecretSource, limit: int) -> bytes:
         try:
             # Check the descriptor, not the path, so that the file cannot be replaced between the check and the read.
             status = os.fstat(descriptor)
+            acl = read_acl(descriptor)
+            permissions = stat.S_IMODE(status.st_mode)
+            if permissions & stat.S_IRWXG and not acl and _is_on_pod_volume(path, status):
+                permissions &= ~stat.S_IRWXG
+
             check_secret_file(
                 regular=stat.S_ISREG(status.st_mode),
-                permissions=stat.S_IMODE(status.st_mode),
+                permissions=permissions,
                 path=path,
                 where=source.key_label,
-                acl=_read_acl(descriptor),
+                acl=acl,
                 trusted_uids=(0, status.st_uid, os.geteuid(), *_find_service_uid()),
             )
             return os.read(descriptor, limit)
@@ -70,6 +77,11 @@ def check_private_key(path: str, where: str) -> None:
         raise UserError(f"{where}: {path} has a passphrase", fix="remove it with openssl pkey")
 
 
+def _is_on_pod_volume(path: str, status: os.stat_result) -> bool:
+    directory = os.stat(os.path.dirname(os.path.abspath(path)))
+    return directory.st_gid == status.st_gid and has_pod_group(directory)
+
+
 def _find_service_uid() -> list[int]:
     """Return the ID of the user of the array's service, if any. Root grants it the secrets of a hand-written file."""
     try:
@@ -78,12 +90,12 @@ def _find_service_uid() -> list[int]:
         return []
 
 
-def _read_acl(descriptor: int) -> bytes:
+def read_acl(file: int | Path) -> bytes:
     """Return the file's POSIX access ACL, or b"" if it has none or the ACL cannot be read.
 
     Ignoring an unreadable ACL is safe, because the permission check is stricter without one.
     """
     try:
-        return os.getxattr(descriptor, "system.posix_acl_access")
+        return os.getxattr(file, "system.posix_acl_access")
     except OSError:
         return b""

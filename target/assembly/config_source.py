@@ -11,7 +11,7 @@ from typing import Self
 
 from storage_model.errors import UserError
 from storage_model.process.locations import default_state_dir, is_witness_dir
-from target.configuration.config import ArrayConfig, assign_default_files, parse_toml, read_document
+from target.configuration.config import ArrayConfig, assign_default_files, check_iqn, parse_toml, read_document
 from target.configuration.derivation import Sources, derive_config, keep_closed
 from target.configuration.lun_history import LunRecord, assign_numbers
 from target.configuration.options import apply_options
@@ -55,11 +55,17 @@ class ConfigSource:
         sources = sources or self._read_sources()
         state_dir = self._find_state_dir(sources.file)
         if self.volumes and state_dir is None:
-            return self.override(self._parse_volumes(None))
+            return self._apply_override(self._parse_volumes(None))
         written = self._parse_file(sources, state_dir)
         config = derive_config(written, sources.record, sources.catalog)
         config.check()
-        return keep_closed(self.override(config), sources.record)
+        return keep_closed(self._apply_override(config), sources.record)
+
+    def _apply_override(self, written: ArrayConfig) -> ArrayConfig:
+        config = self.override(written)
+        if config.iqn and not config.allow_faults:  # a test suite may have any name built in
+            check_iqn(config.iqn, written.origin.label("iqn") if config.iqn == written.iqn else "--iqn")
+        return config
 
     def read_file(self) -> Document:
         """Return the parsed ``config_file``, or an empty configuration. Raises UserError."""

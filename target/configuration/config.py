@@ -68,6 +68,11 @@ def check_iqn(text: str, where: str) -> str:
     return text
 
 
+def _check_test_name(text: str, where: str) -> str:
+    """Return ``text`` if it can name a target in a login and in a URL. Outside tests, :func:`check_iqn` follows."""
+    return text if re.fullmatch(r"[\w.:+=~,!$&*()-]{1,223}", text, re.ASCII) else check_iqn(text, where)
+
+
 def _parse_background_rate(text: str, where: str) -> int:
     """Parse the write rate of SANITIZE and FORMAT UNIT, in bytes per second. Raises UserError.
 
@@ -88,8 +93,8 @@ class ArraySection(Table, frozen=True, kw_only=True):
 
     site: Annotated[str, NAME, RELOADABLE] = ""
     """The name of this array's site, for messages and commands."""
-    iqn: Annotated[str, Converted(check_iqn)] = ""
-    """The iSCSI target name. Default: generated."""
+    iqn: Annotated[str, Converted(_check_test_name)] = ""
+    """The iSCSI target name. With `allow_faults`, it need not follow RFC 7143. Default: generated."""
     serial: Annotated[str, Meta(pattern=SERIAL_PATTERN, description="five to twelve digits")] = ""
     """A number of 5 to 12 digits that identifies the array; it must be unique among the arrays that your hosts reach.
     With `[remote_copy]`, you must set either `serial` or `iqn`. Default: generated."""
@@ -109,7 +114,8 @@ class ArraySection(Table, frozen=True, kw_only=True):
     """The limit for the writes of SANITIZE and FORMAT UNIT on all volumes together, as a size per second; at least 1
     MiB."""
     allow_faults: bool = False
-    """Whether administrators may [inject faults](faults.md#set-faults) with `pairvol fault`. For tests only."""
+    """Whether administrators may [inject faults](faults.md#set-faults) with `pairvol fault`. For tests only. It
+    also permits CHAP secrets of under 12 bytes in access rules."""
 
 
 class ArrayConfig(ArraySection, frozen=True, kw_only=True, dict=True):

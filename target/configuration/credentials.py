@@ -14,10 +14,10 @@ from pathlib import Path
 
 from storage_model.errors import UserError, did_you_mean, fix_for_file
 from storage_model.options.address import is_loopback
-from storage_model.options.secret import Secret
+from storage_model.options.secret import MIN_SECRET_BYTES, Secret
 from storage_model.process.secret_files import check_private_key, read_secret
 from storage_model.protocol.pair_cdb import name_shim
-from target.configuration.access import NO_AUTH, AccessConfig, ChapConfig
+from target.configuration.access import NO_AUTH, AccessConfig, AccountConfig, ChapConfig
 from target.configuration.config import ArrayConfig
 from target.configuration.monitoring import WebConfig
 from target.configuration.remote_copy import RemoteCopyConfig
@@ -38,22 +38,26 @@ access_log = logging.getLogger("pairvol.iscsi")
 
 
 def load_access_rules(
-    configs: Sequence[AccessConfig], discovery: ChapConfig = NO_AUTH, volumes: Iterable[VolumeConfig] = ()
+    configs: Sequence[AccessConfig],
+    discovery: ChapConfig = NO_AUTH,
+    volumes: Iterable[VolumeConfig] = (),
+    *,
+    is_test: bool = False,
 ) -> tuple[tuple[AccessRule, ...], AccessRule]:
     """Read the CHAP secrets, and return the rules for normal sessions and the rule for discovery sessions.
 
     ``volumes`` are the configured volumes, including offline ones. Raises UserError if a secret is unreadable or
-    invalid, or is used for both CHAP and mutual CHAP.
+    invalid, or is used for both CHAP and mutual CHAP. If ``is_test``, a short secret only causes a warning.
     """
     luns = {volume.name: volume.lun for volume in volumes}
     for config in configs:
         _warn_about_rule(config, luns)
 
     rules = tuple(
-        AccessRule(config.initiator, config.addresses, _build_lun_mask(config, luns), *_load_accounts(config))
+        AccessRule(config.initiator, config.addresses, _build_lun_mask(config, luns), *_load_accounts(config, is_test))
         for config in configs
     )
-    chap, mutual = _load_accounts(discovery)
+    chap, mutual = _load_accounts(discovery, is_test)
     discovery_rule = AccessRule(chap=chap, mutual=mutual)
 
     _check_secrets_differ((*configs, discovery), (*rules, discovery_rule))
@@ -82,9 +86,17 @@ def _warn_about_rule(config: AccessConfig, luns: Mapping[str, int]) -> None:
         access_log.info("%s: volume %s is not configured, so the rule does not export it%s", config.origin, name, guess)
 
 
-def _load_accounts(config: ChapConfig) -> tuple[ChapAccount | None, ChapAccount | None]:
-    chap, mutual = (each and ChapAccount(each.user, read_secret(each.secret)) for each in (config.chap, config.mutual))
+def _load_accounts(config: ChapConfig, is_test: bool) -> tuple[ChapAccount | None, ChapAccount | None]:
+    chap, mutual = (each and _load_account(each, is_test) for each in (config.chap, config.mutual))
     return chap, mutual
+
+
+def _load_account(account: AccountConfig, is_test: bool) -> ChapAccount:
+    secret = read_secret(account.secret, minimum=1 if is_test else MIN_SECRET_BYTES)
+    if len(secret.value) < MIN_SECRET_BYTES:
+        text = "CHAP user %s: the secret has under %d bytes, which only a test target accepts"
+        access_log.warning(text, account.user, MIN_SECRET_BYTES)
+    return ChapAccount(account.user, secret)
 
 
 def _check_secrets_differ(configs: Sequence[ChapConfig], rules: Sequence[AccessRule]) -> None:
@@ -253,7 +265,7 @@ def load_secrets(config: ArrayConfig) -> Secrets:
     """Read and validate the secrets and certificates of ``config``. Raises UserError."""
     return Secrets(
         digest_secrets(config),
-        *load_access_rules(config.access, config.discovery, config.volumes),
+        *load_access_rules(config.access, config.discovery, config.volumes, is_test=config.allow_faults),
         None if config.remote_copy is None else load_link_tls(config.remote_copy, config.serial),
         None if config.web is None else load_web_token(config.web),
     )

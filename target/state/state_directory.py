@@ -10,6 +10,8 @@ from typing import NoReturn
 
 from storage_model.errors import UserError
 from storage_model.process.locations import LOCK_FILE, VAULT_DIRECTORY
+from storage_model.process.pod_group import has_pod_group
+from storage_model.process.secret_files import read_acl
 from target.volumes.two_pass_copy import advance_mtimes
 
 _REWRITTEN_FILES = "*.bitmap", "*.key", "*.regions", "luns.json", "secrets/*", "snapshots/*/*", "vault/*/*.[ab]"
@@ -101,8 +103,10 @@ def _check_owners(path: Path, own_uid: int) -> None:
     if not stat.S_ISDIR(status.st_mode):
         _raise_unusable(path, "not a directory")
     _check_owner(path, path, status, own_uid)
-    if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-        _raise_unusable(path, "writable by other users", f"run chmod go-w {path}, or use a new subdirectory")
+    if status.st_mode & stat.S_IWOTH or (status.st_mode & stat.S_IWGRP and not _is_pod_volume(path, status)):
+        fix = f"use a new subdirectory, as with --state-dir {path / 'state'}"
+        is_owner = status.st_uid == own_uid
+        _raise_unusable(path, "writable by other users", f"run chmod go-w {path}, or {fix}" if is_owner else fix)
 
     with os.scandir(path) as entries:
         for entry in entries:
@@ -110,6 +114,11 @@ def _check_owners(path: Path, own_uid: int) -> None:
             _check_owner(path, Path(entry), status, own_uid)
             if stat.S_ISREG(status.st_mode) and status.st_mode & stat.S_IWOTH:
                 _raise_unusable(path, f"{entry.name} is world-writable", f"run chmod o-w {entry.path}")
+
+
+def _is_pod_volume(path: Path, status: os.stat_result) -> bool:
+    # With an ACL, the group bits of the mode can stand for any user.
+    return has_pod_group(status) and not read_acl(path)
 
 
 def _check_owner(directory: Path, path: Path, status: os.stat_result, own_uid: int) -> None:

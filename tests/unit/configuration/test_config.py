@@ -150,8 +150,8 @@ def test_example_files_are_valid_and_match_each_other(site: str) -> None:
 
 WRONG = [
     # original text, replacement, complete error message
-    ('iqn = "iqn.2026-11.org.pairvol:site-a"', 'iqn = "Disk"',
-     "f.toml: array.iqn: 'Disk' is not an iSCSI name (such as iqn.2026-11.org.example:a, in lower case)"),
+    ('iqn = "iqn.2026-11.org.pairvol:site-a"', 'iqn = "My disk"',
+     "f.toml: array.iqn: 'My disk' is not an iSCSI name (such as iqn.2026-11.org.example:a, in lower case)"),
     ('serial = "30095"', 'serial = "3009"', "f.toml: array.serial = '3009' must be five to twelve digits"),
     ('serial = "30095"', "serial = 30095", 'f.toml: array.serial = 30095 must be text; write serial = "30095"'),
     ('state_dir = "state-a"', "state_dir = false", "f.toml: array.state_dir = False must be text"),
