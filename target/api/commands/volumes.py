@@ -49,6 +49,8 @@ class VolumeAddRequest(SettingsRequest, frozen=True):
     """In place of ``wwid``, the disk's whole identity, as the CLI encodes it from the file of ``--identity``."""
     image: str | None = None
     """A raw, qcow2 or VMDK file, whose data is copied to the new volume."""
+    inherit_mode: bool = False
+    """True to take the mode of ``group`` in place of ``mode``, if that group exists and is replicated."""
 
 
 class VolumeSetRequest(SettingsRequest, frozen=True):

@@ -60,8 +60,9 @@ _IDENTITY_ADVICE = dict.fromkeys(
     ("--vendor", "--product", "--serial"), "--identity for a migrated disk, or pairvol serve --volume for a test disk"
 )
 _ADD_EPILOG = """\
-Without --active-active or --active-passive, the volume exists at this site only. With either, the command replicates
-an existing local volume of that name, which keeps its data. An interrupted command completes by itself.
+Without --active-active or --active-passive, the volume takes the mode of an existing --group, or else exists at this
+site only. An existing local volume of that name is replicated, and keeps its data. An interrupted command completes by
+itself.
 --quorum and --auto-failover need two sites, and imply --active-passive unless you give another mode.
 An active/passive volume inherits automatic failover or the fence level from its group. By default, a new group has
 automatic failover if it starts with a quorum disk, and otherwise the fence level never.
@@ -198,6 +199,7 @@ def _build_add_request(args: argparse.Namespace) -> VolumeAddRequest:
 
         captured = read_identity_options(given.pop("identity"), None if args.size else args.file)
         given = captured | given
+    given["inherit_mode"] = args.mode is None and args.group is not None
     if args.quorum or args.fence is Fence.AUTO:
         given.setdefault("mode", Mode.ACTIVE_PASSIVE)
 
