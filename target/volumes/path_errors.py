@@ -8,9 +8,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, list_names
 from storage_model.process.locations import is_confined, suggest_grant
 from target.volumes.block_device import is_block_device, is_missing_device
+from target.volumes.device_holders import list_holders
 
 _EDIT_UNIT = "with systemctl edit pairvol, and restart it"
 
@@ -56,10 +57,7 @@ def explain_open_error(path: Path, number: int | None, *, should_create: bool, i
         case errno.EISDIR:
             return UserError(f"{subject}: not a regular file", fix=f"name a file in it, such as {path / 'disk.img'}")
         case errno.EBUSY:
-            return UserError(
-                f"{subject}: in use: mounted, part of another device, or served already",
-                fix="lsblk shows its users; release it, or choose another",
-            )
+            return _explain_busy_device(path).within(subject)
         case errno.EROFS:
             return UserError(f"{subject}: read-only file system", fix="mount it read-write, or choose another path")
         case errno.EPERM if is_device:
@@ -71,6 +69,17 @@ def explain_open_error(path: Path, number: int | None, *, should_create: bool, i
         case errno.EACCES:
             return _explain_permissions(path, is_read_only=is_read_only).within(subject)
     return UserError(f"{subject}: {os.strerror(number or errno.EIO)}", fix="choose a regular file or a block device")
+
+
+def _explain_busy_device(path: Path) -> UserError:
+    if not (holders := list_holders(path)):
+        return UserError("in use by a program or as swap, or served already", fix="release it, or choose another")
+
+    commands = " && ".join(each.command for each in holders)
+    return UserError(
+        f"in use by {list_names(sorted({each.description for each in holders}))}",
+        fix=f"unless this machine needs that, run {commands}; for the next boot, see global_filter in installation.md",
+    )
 
 
 def explain_read_only_mode(mode: int) -> UserError | None:

@@ -7,9 +7,10 @@ import os
 from collections.abc import Awaitable, Callable
 
 from storage_model.errors import ErrorCode, UserError
+from storage_model.process.service import is_service
 from target.api.command import IS_CHANGED
 from target.cli.command import LocalCommand
-from target.cli.paths.commands import print_problem
+from target.cli.paths.commands import print_problem, warn_of_activation
 from target.cli.paths.grants import Grants, Holder, Installation, open_grants
 from target.cli.paths.needs import Need
 from target.cli.paths.permissions import PathUse, ServiceAccount
@@ -86,6 +87,8 @@ async def _grant(grants: Grants, args: argparse.Namespace) -> None:
     await grants.add(Need(path, use, may_create=True), Holder.SITE)
     await grants.follow_record()
     _print_change(args, path, f"is granted to the service {ARRAY_SERVICE.name}, as a {use}", is_changed=is_new)
+    if use is PathUse.VOLUME:
+        warn_of_activation([path], is_service=True)
 
 
 async def _revoke(grants: Grants, args: argparse.Namespace) -> None:
@@ -113,6 +116,8 @@ def _add_apply_arguments(parser: argparse.ArgumentParser) -> None:
 
 async def _apply(grants: Grants, args: argparse.Namespace) -> None:
     await grants.apply(is_start=args.start)
+    if not is_service():  # the units would repeat it at each change
+        warn_of_activation(sorted({each.path for each in grants.grants if each.is_store_device}), is_service=True)
 
 
 COMMANDS = [

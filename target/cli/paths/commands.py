@@ -3,7 +3,7 @@
 import asyncio
 import os
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from pathlib import Path
@@ -17,10 +17,11 @@ from target.api.protocol import JsonObject
 from target.backup.model.requests import BACKUP_PROMOTE, BACKUP_RESTORE
 from target.cli.command import print_error
 from target.cli.paths.grants import Installation, granted_for_command, granted_for_reload
+from target.cli.paths.hiding import advise_filters
 from target.cli.paths.needs import Need, list_ceph_needs
 from target.cli.paths.permissions import PathUse, ServiceAccount
 from target.cli.systemd import ARRAY_SERVICE
-from target.volumes.block_device import find_stable_path
+from target.volumes.block_device import find_stable_path, is_block_device
 
 
 def find_installation(state_dir: Path, *, is_new: bool = False) -> Installation | None:
@@ -83,17 +84,21 @@ async def grant_paths(state_dir: Path, command: str, request: JsonObject) -> Asy
     else:
         yield
 
+    if command in _NEEDS and not (is_dry_run or request.get("write_protected")):
+        warn_of_activation([request.get("file") or ""], is_service=installation is not None)
+
 
 @contextmanager
 def granted_for_setup(state_dir: Path, options: JsonObject, *, is_new: bool) -> Iterator[None]:
     """Like :func:`grant_paths`, for the ``options`` of ``init`` or ``join``, which run their own event loops."""
+    files = [find_stable_path(file) for text in options.get("file", ()) if (file := text.partition("=")[2])]
     if (installation := find_installation(state_dir, is_new=is_new)) is None:
         yield
+        warn_of_activation(files, is_service=False)
         return
 
     needs = _list_store_needs(installation.account, options)
-    files = (text.partition("=")[2] for text in options.get("file", ()))
-    needs += [Need(find_stable_path(file), PathUse.VOLUME, may_create=True) for file in files if file]
+    needs += [Need(file, PathUse.VOLUME, may_create=True) for file in files]
 
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         granted = granted_for_command(installation, needs, print_problem, is_dry_run=False)
@@ -102,6 +107,15 @@ def granted_for_setup(state_dir: Path, options: JsonObject, *, is_new: bool) -> 
             yield
         finally:
             runner.run(granted.__aexit__(*sys.exc_info()))
+    warn_of_activation(files, is_service=True)
+
+
+def warn_of_activation(stores: Iterable[str], *, is_service: bool) -> None:
+    """Print the settings for LVM and mdadm that the block devices among the new ``stores`` need."""
+    for path in stores:
+        is_device = path.startswith("/dev/") and is_block_device(Path(path))  # another path may be on a hung mount
+        if is_device and (advice := advise_filters(path, is_service=is_service)):
+            print(f"pairvol: warning: {advice}", file=sys.stderr)
 
 
 def print_problem(problem: UserError) -> None:

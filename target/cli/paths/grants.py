@@ -8,6 +8,8 @@
    because a device node loses its ACL when it is recreated. It runs before the array starts, when the record changes,
    and from a udev rule for each granted device.
 
+Another udev rule hides the content of each granted device from the machine itself (``target.cli.paths.hiding``).
+
 Only a command run by root, or a file owned by root, can grant a path. The array can cause a grant to be revoked, but
 cannot create one.
 """
@@ -29,6 +31,7 @@ from storage_model.errors import ErrorCode, UserError, fix_for_file
 from storage_model.formats import Stored
 from storage_model.process.locations import SYSTEM_STATE_DIR
 from target.api.client import CannotConnect
+from target.cli.paths.hiding import format_hiding_rules
 from target.cli.paths.needs import Need, RecordedStores, list_config_needs
 from target.cli.paths.permissions import (
     VOLUME_USES,
@@ -91,6 +94,11 @@ class PathGrant(Stored, frozen=True):
     def is_device(self) -> bool:
         return self.use in VOLUME_USES and self.path.startswith("/dev/")
 
+    @property
+    def is_store_device(self) -> bool:
+        """True if hosts can write to the device. The machine may need the content of a write-protected one."""
+        return self.is_device and self.use is PathUse.VOLUME and not self.is_temporary
+
 
 class _GrantFile(Stored, frozen=True):
     grants: tuple[PathGrant, ...] = ()
@@ -107,6 +115,11 @@ class Installation:
     udev_rules: Path = Path("/etc/udev/rules.d/99-pairvol.rules")
     lock_file: Path = Path("/run/pairvol-paths.lock")
     mount_order: Path = Path("/etc/systemd/system/pairvol.service.d/50-pairvol-mounts.conf")
+
+    @property
+    def hiding_rules(self) -> Path:
+        """The rules that must follow those which identify a device (up to 63), and precede mdadm's (64)."""
+        return self.udev_rules.with_name("63-z-pairvol.rules")
 
 
 class Grants:
@@ -289,9 +302,15 @@ class Grants:
         if ordered == self.grants:
             return
         _replace_file(self._installation.grant_file, _GrantFile(ordered).encode() if ordered else "", 0o600)
-        if (rules := format_udev_rules(ordered)) != format_udev_rules(self.grants):
-            _replace_file(self._installation.udev_rules, rules, 0o644)
         self.grants = ordered
+        self.write_udev_rules()
+
+    def write_udev_rules(self) -> None:
+        """Bring the rules up to date, including those that an earlier version has written."""
+        files = self._installation
+        devices = [each.path for each in self.grants if each.is_store_device and each.holder is not Holder.NOBODY]
+        _update_file(files.udev_rules, format_udev_rules(self.grants))
+        _update_file(files.hiding_rules, format_hiding_rules(devices, files.grant_file))
 
 
 @asynccontextmanager
@@ -307,6 +326,7 @@ async def open_grants(installation: Installation) -> AsyncIterator[Grants]:
                 raise UserError("another command is changing the granted paths", fix="repeat the command")
 
             grants = Grants(installation)
+            grants.write_udev_rules()
             yield grants
             await asyncio.to_thread(_install_drop_in, installation.mount_order, format_mount_order(grants.grants))
     except OSError as error:
@@ -420,13 +440,17 @@ def _name_mount_unit(directory: Path) -> str:
 
 def _install_drop_in(path: Path, text: str) -> None:
     """Write a drop-in if it has changed, or delete it if ``text`` is empty. Blocks; raises OSError."""
-    if text == (path.read_text(encoding="utf-8") if path.exists() else ""):
-        return
-
-    _replace_file(path, text, 0o644)
-    if path.is_relative_to("/etc/systemd"):
+    if _update_file(path, text) and path.is_relative_to("/etc/systemd"):
         with suppress(OSError, subprocess.TimeoutExpired):  # the next boot reads it in any case
             subprocess.run(["/bin/systemctl", "daemon-reload"], capture_output=True, timeout=ACCESS_TIMEOUT_SECONDS)
+
+
+def _update_file(path: Path, text: str) -> bool:
+    """Write a public file, or delete it if ``text`` is empty. Return False if it already was so. Raises OSError."""
+    if text == (path.read_text(encoding="utf-8") if path.exists() else ""):
+        return False
+    _replace_file(path, text, 0o644)
+    return True
 
 
 def _combine(grants: Iterable[PathGrant]) -> dict[str, AccessChange]:

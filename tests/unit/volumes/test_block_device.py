@@ -52,7 +52,7 @@ async def test_a_device_in_use_is_refused(attach_loop: AttachLoop) -> None:
     device = attach_loop()
     descriptor = os.open(device, os.O_RDONLY | os.O_EXCL)
     for read_only in (False, True):
-        with pytest.raises(UserError, match=f"block device {device}: in use: mounted"):
+        with pytest.raises(UserError, match=f"block device {device}: in use by a program"):
             FileVolume.open(device, read_only=read_only)
     os.close(descriptor)
     volume = FileVolume.open(device)

@@ -1,0 +1,51 @@
+"""The users of a busy block device that the kernel knows: LVM, md RAID, other mappings and mounts. [IO]"""
+
+import os
+import re
+import shlex
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+
+class Holder(NamedTuple):
+    """A user of a device, and the command that ends its use."""
+
+    description: str
+    command: str
+
+
+def list_holders(path: Path) -> list[Holder]:
+    """Return the holders of a device and of its partitions, in the order in which to release them. Blocks."""
+    with suppress(OSError):
+        number = path.stat().st_rdev
+        return list(dict.fromkeys(_walk(Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}"))))
+    return []
+
+
+def _walk(device: Path) -> Iterator[Holder]:
+    """Yield the holders of the device with this sysfs directory, the topmost first."""
+    for marker in sorted(device.glob("*/partition")):
+        yield from _walk(marker.parent)
+    for upper in sorted(device.glob("holders/*")):
+        yield from _walk(upper)
+        yield from _describe(upper)
+
+    number = (device / "dev").read_text().strip()
+    if any(line.split()[2] == number.encode() for line in Path("/proc/self/mountinfo").read_bytes().splitlines()):
+        node = f"/dev/{device.resolve().name}"
+        yield Holder(f"the mounted file system on {node}", f"umount {node}")
+
+
+def _describe(device: Path) -> Iterator[Holder]:
+    if (device / "md").is_dir():
+        yield Holder(f"md RAID /dev/{device.name}", f"mdadm --stop /dev/{device.name}")
+    elif (device / "dm").is_dir():
+        name = (device / "dm/name").read_text(errors="replace").strip()
+        description = f"/dev/mapper/{name}"
+        if (device / "dm/uuid").read_bytes().startswith(b"LVM-"):
+            group = re.split("(?<!-)-(?!-)", name)[0].replace("--", "-")  # the name is GROUP-VOLUME
+            description = f"LVM volume group {group}"
+        # Not vgchange -an, because a filter may hide the group, or the machine may have one of the same name.
+        yield Holder(description, f"dmsetup remove {shlex.quote(name)}")
