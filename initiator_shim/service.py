@@ -19,6 +19,7 @@ from storage_model.errors import UserError
 from storage_model.formats import Message
 from storage_model.nexus import ITNexus
 from storage_model.options.token import ShimToken
+from storage_model.process.memory_pressure import lock_loaded_code
 from storage_model.process.service import sd_notify
 from storage_model.process.standard_streams import print_checked
 from storage_model.process.tcp import log_accept_failures
@@ -81,6 +82,7 @@ async def run(config: ShimConfig) -> None:
         loop.add_signal_handler(signal_number, stop.set)
 
     async with serve_shim(config) as urls:
+        lock_loaded_code()
         print_checked(*urls, "ready")
         sd_notify("READY=1")
         await stop.wait()

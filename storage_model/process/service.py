@@ -24,8 +24,8 @@ def sd_notify(state: str) -> None:
         ) from None
 
 
-def configure_logging(level: str) -> None:
-    """Send log messages of severity ``level`` or higher to standard error.
+def configure_logging(level: str, *, always: logging.Logger | None = None) -> None:
+    """Send log messages of severity ``level`` or higher, and all of the logger ``always``, to standard error.
 
     Each message starts with a timestamp. If standard error is connected to the systemd journal, which adds its own
     timestamps, each message starts with its syslog priority instead.
@@ -35,6 +35,13 @@ def configure_logging(level: str) -> None:
     plain = "%(levelname)s %(name)s: %(message)s"
     handler.setFormatter(_JournalFormatter(plain) if _is_journal(2) else logging.Formatter(f"%(asctime)s {plain}"))
     logging.basicConfig(level=level.upper(), handlers=[handler])
+
+    if always is not None and not always.handlers:
+        unfiltered = logging.StreamHandler()
+        unfiltered.setFormatter(handler.formatter)
+        unfiltered.addFilter(lambda record: record.levelno < handler.level)  # the other handler prints the rest
+        always.addHandler(unfiltered)
+        always.setLevel(logging.DEBUG)
 
 
 def is_service() -> bool:

@@ -36,7 +36,6 @@ from target.array.served_volume import (
     make_store_identity,
     make_throttle,
     open_store,
-    profile_log,
 )
 from target.array.snapshots.services import SnapshotServices
 from target.array.storage import Storage
@@ -449,7 +448,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             return
         for other in self.values():
             if other is not volume and profile.is_same_disk(volume.unit.identity, other.unit.identity):
-                profile_log.warning(
+                log.warning(
                     "volume %s: same WWID as volume %s; multipath would join them and corrupt data, so give device"
                     " profile %s a longer identifier and keep_identifiers = false",
                     volume.name,
@@ -474,7 +473,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         if volume.config.emulate is not None:
             self._warn_of_shared_wwid(volume)
             if warning := self._explain_login_keys(volume.config):
-                profile_log.warning("volume %s: %s", volume.name, warning)
+                log.warning("volume %s: %s", volume.name, warning)
         self.units[volume.config.lun] = volume.unit
         volume.prepare_for_hosts()
         self.update_visibility(volume.config)

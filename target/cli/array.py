@@ -14,6 +14,7 @@ from typing import NamedTuple
 from storage_model.errors import UserError
 from storage_model.options.address import Address, is_loopback
 from storage_model.options.secret import Secret, SecretSource, is_env_var_name
+from storage_model.process.memory_pressure import become_io_flusher, lock_loaded_code
 from storage_model.process.secret_files import read_secret
 from storage_model.process.service import configure_logging, sd_notify
 from storage_model.process.standard_streams import non_blocking_streams, print_checked
@@ -26,6 +27,7 @@ from target.cli.command import print_error
 from target.configuration.config import ArrayConfig
 from target.configuration.schema import parse_address
 from target.emulator.control.testbed import Testbed
+from target.iscsi import tracing
 from target.management.pair_control.exit_codes import OK, USER_ERROR
 from target.runtime.background_tasks import RunningTasks
 from target.runtime.event_loop import new_event_loop
@@ -78,6 +80,7 @@ async def _serve(source: ConfigSource, config: ArrayConfig, control: FaultContro
             cleanup.push_async_callback(reloads.stop)
             reloads.add(asyncio.create_task(running.reloader.reload_on(hang_up)))
 
+            lock_loaded_code()
             print_checked(*running.array.urls, *filter(None, [control_url]), "ready")
             sd_notify("READY=1")
 
@@ -157,12 +160,13 @@ def _raise_descriptor_limit() -> None:
 def serve(options: argparse.Namespace) -> int:
     """Run the array until a signal stops it, and return the exit status."""
     tune_malloc()
+    become_io_flusher()
     with non_blocking_streams():
         status = OK
         try:
             source = ConfigSource.from_options(options)
             config = source.build()
-            configure_logging(options.log_level)
+            configure_logging(options.log_level, always=tracing.log)
             _raise_descriptor_limit()
             with asyncio.Runner(loop_factory=new_event_loop) as runner:
                 runner.run(_serve(source, config, parse_fault_control(options, config.allow_faults)))

@@ -1,9 +1,10 @@
 """The sites of ``pairvol run --two-sites``: the options that they honour, and their start. [IO]"""
 
 import argparse
+import logging
 import warnings
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -36,14 +37,28 @@ async def running_sites(options: argparse.Namespace) -> AsyncIterator[tuple[TwoS
     control = parse_fault_control(options, allows_faults=True)
     assert control is not None
 
+    # The warnings of the setup and the stop, such as that of a local witness, are normal here.
+    quiet_level = "error" if options.log_level == "warning" else options.log_level
     with (
+        _printing_logs_from(quiet_level),
         warnings.catch_warnings(action="ignore", category=UnusedFaultWarning),  # pairvol run prints these itself
         TemporaryDirectory(prefix="pairvol-") as directory,
         closing(_start_sites(options, Path(directory))) as pair,
         closing(SiteResources(pair)) as resources,
     ):
         async with serving_http_control(resources.list_routes(), *control) as url:
-            yield pair, url
+            with _printing_logs_from(options.log_level):
+                yield pair, url
+
+
+@contextmanager
+def _printing_logs_from(level: str) -> Iterator[None]:
+    """Change the least severity that is printed. The arrays' event histories are not affected."""
+    with ExitStack() as stack:
+        for handler in logging.getLogger().handlers:
+            stack.callback(handler.setLevel, handler.level)
+            handler.setLevel(level.upper())
+        yield
 
 
 def _check_options(options: argparse.Namespace) -> None:

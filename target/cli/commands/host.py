@@ -76,6 +76,15 @@ that it prints. A host that had logged out before the WWID changed normally need
 _VOLUME_ADVICE = {SURPLUS_WORD: "--volume before the names of volumes"}
 _START_SHIM = "pairvol shim --systemd {}"
 _STOP_SHIM = "systemctl disable --now pairvol-shim"
+# Not in the array's unit, because a store on a network mount needs the opposite order. Until the first reboot
+# after the logins, open-iscsi.service is inactive, and only remote-fs-pre.target orders the mounts.
+_ORDER_AFTER_OWN_ARRAY = (
+    "# If the host also runs an array, that must stop last. Omit this line if that array's stores are on the network:\n"
+    "[ ! -d /var/lib/pairvol/secrets ] ||"
+    " { printf '[Unit]\\nBefore=open-iscsi.service iscsi.service remote-fs-pre.target\\n' |"
+    " install -Dm644 /dev/stdin /etc/systemd/system/pairvol.service.d/50-pairvol-host.conf &&"
+    " systemctl daemon-reload; }"
+)
 _RESCAN = "iscsiadm -m session --rescan"
 # iscsiadm fails if it has nothing to do. These suffixes accept only that status, so a script can repeat the command.
 _OR_LOGGED_IN = "|| [ $? = 15 ]"
@@ -196,7 +205,7 @@ def _format_added(host: HostAddResult) -> str:
         ]
         lines += [_START_SHIM.format(host.shim.token), "", f"# Then log in, to {host.shim.site} through the shim:"]
     else:
-        lines += ["", "# Then log in:"]
+        lines += ["", _ORDER_AFTER_OWN_ARRAY, "", "# Then log in:"]  # the unit of a shim has that order
 
     # Store all records before the first login, which can fail. A discovery might require another account.
     nodes = [node for site in _list_logins(host) for node in _format_nodes(site)]
@@ -341,7 +350,10 @@ def _format_nodes(site: HostPaths) -> list[str]:
 
 
 def _format_updates(host: HostAddResult, settings: dict[str, str]) -> list[str]:
-    targets = dict.fromkeys(map(_format_target, _list_logins(host)))
+    logins = _list_logins(host)
+    targets = dict.fromkeys(map(_format_target, logins))
+    if host.shim:  # a discovery may have added a record that bypasses the shim, and that must stay unused
+        targets = dict.fromkeys(node for site in logins for node in _format_nodes(site))
     return [f"{each} -o update -n {key} -v {shlex.quote(value)}" for each in targets for key, value in settings.items()]
 
 

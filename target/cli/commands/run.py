@@ -2,7 +2,6 @@
 
 import argparse
 import asyncio
-import logging
 import os
 import shlex
 import signal
@@ -16,18 +15,18 @@ from urllib.parse import urlsplit
 from storage_model.errors import UserError
 from storage_model.pair.states import FenceLevel
 from storage_model.process.service import configure_logging
-from target.array.served_volume import profile_log
 from target.assembly.config_source import ConfigSource
 from target.cli.array import parse_fault_control, serving
 from target.cli.command import LocalCommand
 from target.cli.commands.serve import VOLUME_SETTING_ADVICE, add_array_arguments
 from target.emulator.checks.rules import MUST, Rule, parse_rules
 from target.emulator.control.testbed import Testbed
+from target.iscsi import tracing
 from target.runtime.event_loop import new_event_loop
 from target.runtime.signals import handle_signals
 
 _EPILOG = """\
-OPTION is any option of pairvol serve. The defaults are --volume 64MiB --portal 127.0.0.1:0 --log-level error.
+OPTION is any option of pairvol serve. The defaults are --volume 64MiB --portal 127.0.0.1:0 --log-level warning.
 With --two-sites, --volume is only a size, --portal is given once per site, and --access, --discovery and --login apply
 to both sites. With --quorum, LUN 0 is the quorum disk, LUN 1 is the volume, and all URLs lead through shims.
 
@@ -88,7 +87,7 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
     parser.add_argument("--command", dest="words", action="append", help=argparse.SUPPRESS)
-    parser.set_defaults(log_level="error", allow_faults=True)
+    parser.set_defaults(log_level="warning", allow_faults=True)
 
 
 def _mark_command(arguments: list[str]) -> list[str]:
@@ -113,21 +112,11 @@ def _run(options: argparse.Namespace) -> int:
         options.portal = options.portal or [_ANY_PORT]
         options.volume = options.volume or ["64MiB"]
 
-    configure_logging(options.log_level)
-    if options.log_level == "error":
-        _show_profile_warnings()
+    configure_logging(options.log_level, always=tracing.log)
 
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the command's exit status
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(_serve_command(options, [word.removeprefix(_MARK) for word in options.words]))
-
-
-def _show_profile_warnings() -> None:
-    """Print the warnings about device profiles, because a test may rely on a feature that is missing."""
-    handler = logging.StreamHandler()
-    handler.setFormatter(logging.Formatter("pairvol: warning: %(message)s"))
-    profile_log.addHandler(handler)
-    profile_log.setLevel(logging.WARNING)
 
 
 async def _serve_command(options: argparse.Namespace, command: Sequence[str]) -> int:

@@ -174,7 +174,7 @@ def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
         "--log-level",
         choices=["debug", "info", "warning", "error"],
         default="info",
-        help="minimum severity to log (default: info)",
+        help="minimum severity to log (default: %(default)s)",
     )
 
 

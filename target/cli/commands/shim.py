@@ -18,6 +18,7 @@ from storage_model.options.address import ISCSI_PORT, Address
 from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag, broker_from_arguments
 from storage_model.options.secret import SecretSource
 from storage_model.options.token import MAX_SHIM_TOKEN_BYTES, ShimToken
+from storage_model.process.memory_pressure import become_io_flusher
 from storage_model.process.secret_files import read_secret_file
 from storage_model.process.service import configure_logging
 from storage_model.process.standard_streams import non_blocking_streams
@@ -168,6 +169,7 @@ def _run(args: argparse.Namespace) -> int:
     if args.systemd:
         _install_service(config, is_quiet=args.quiet)
         return 0
+    become_io_flusher()
     with non_blocking_streams():
         configure_logging("warning" if args.quiet else "info")
         checksum.load()

@@ -37,7 +37,7 @@ def _suggest_login(view: VolumeView, host: str, site: str) -> Fix:
     if view.quorum_disk is not None:  # a login to all known portals could bypass the node's shim
         return Fix(f"Check that host's network to {site}. For its login commands", f"pairvol host add {host}")
     condition = f"At that host, check its network to {site}, and that it knows the portals; then"
-    return Fix(condition, "iscsiadm -m node --loginall=all || [ $? = 15 ]; iscsiadm -m session -R")
+    return Fix(condition, "iscsiadm -m node --loginall=all; iscsiadm -m session -R")
 
 
 def check_hosts(views: Sequence[VolumeView], local: SiteFacts, peer: SiteFacts | None) -> Iterator[Finding]:

@@ -286,7 +286,7 @@ def test_array_reaches_only_granted_paths_and_names_the_command_for_others(
     machine.run(f"{init_command(port)}; truncate -s 4M {private}; chown {USER} {private}; chmod 600 {private}")
     add_device(machine, attach_loop(), "sdb")
     status = machine.run(f"cat /proc/{machine.show(ARRAY, 'MainPID')}/status")
-    assert set(re.findall(r"Cap(?:Prm|Eff|Bnd|Amb):\t(\w+)", status)) == {f"{1 << 28:016x}"}  # CAP_LEASE
+    assert set(re.findall(r"Cap(?:Prm|Eff|Inh|Amb):\t(\w+)", status)) == {f"{1 << 28:016x}"}  # CAP_LEASE
     for number, (options, grant) in enumerate(
         [
             ("--from /etc/shadow", "--read-only /etc/shadow"),
