@@ -36,9 +36,9 @@ Report = Callable[[str, object], None]
 """pytest's ``record_property``, whose names and values are printed at the end of the run."""
 
 
-def node_files() -> AbstractContextManager[GuestFiles]:
+def node_files(name: str = "pacemaker-node", *further_packages: str) -> AbstractContextManager[GuestFiles]:
     """Return a context with the files of a ``Node``, which are downloaded if needed."""
-    return guest_files(_NODE_PACKAGES, "pacemaker-node")
+    return guest_files((*_NODE_PACKAGES, *further_packages), name)
 
 
 def newest_node_files(*, in_qemu: bool = False) -> AbstractContextManager[GuestFiles]:
@@ -81,12 +81,12 @@ class Node:
         self.address = f"192.0.2.{101 + site}"
         self._files = files
         self._sites = sites
-        self._disk = sites.directory / f"{self.name}.img"
+        self.disks = [sites.directory / f"{self.name}.img"]
         self._shares: list[Path] = []
 
     async def install(self) -> None:
         """Boot from an empty disk, and install the software that the page requires."""
-        run_tool("mkfs.ext4", "-q", str(self._disk), "1G")
+        run_tool("mkfs.ext4", "-q", "-E", "assume_storage_prezeroed=1", str(self.disks[0]), "16G")
         await self.boot()
         variables = {"NUMBER": self.site + 1, "PYTHON": f"python3.{sys.version_info.minor}"}
         await self.guest.run(f"{GUEST_SCRIPTS}/install_node.sh", variables)
@@ -94,8 +94,18 @@ class Node:
     async def boot(self) -> None:
         directory = self._sites.directory / f"{self.name}-{len(self._shares) + 1}"
         directory.mkdir()
-        self.guest = await Guest.boot(self.site + 1, self._files, self._sites.network, directory, self._disk)
+        self.guest = await Guest.boot(self.site + 1, self._files, self._sites.network, directory, self.disks)
         self._shares.append(directory / self.guest.name)
+
+    async def shut_down(self) -> float:
+        """Power the machine off through systemd, and return the seconds that this took. No unit may time out."""
+        began = time.monotonic()
+        await self.run("systemd-run --quiet --on-active=1 --timer-property=AccuracySec=1ms systemctl poweroff")
+        await wait_until(
+            lambda: not self.guest.running, within=RECOVERY_SECONDS, interval=1, what=f"the shutdown of {self.name}"
+        )
+        assert not re.search(r"systemd\[1\].*(timed out|ordering cycle)", self.journal)
+        return time.monotonic() - began
 
     async def kill(self) -> None:
         if self._shares:

@@ -17,6 +17,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
+from typing import Self
 
 from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.processes import READY_SECONDS, ProcessResult, run_to_end
@@ -42,7 +43,7 @@ class ClusterSites(GuideMachines):
     witness_bridge = "third"
 
     @classmethod
-    async def start(cls, directory: Path) -> "ClusterSites":
+    async def start(cls, directory: Path) -> Self:
         """Start the network, witness and arrays, and wait until the pair is failover-ready."""
         sites = cls(directory, AsyncExitStack())
         try:

@@ -32,6 +32,7 @@ from tests.system.clusters.quorum_cluster import (
     nodes_with_storage,
 )
 from tests.system.clusters.records import Disruption, missing, twice
+from tests.system.clusters.two_machines import empty_machines, set_up_cluster
 
 pytestmark = [pytest.mark.system, pytest.mark.asyncio(loop_scope="module")]
 
@@ -476,6 +477,81 @@ class TestWithoutWitness:
 
     async def test_forced_takeover_loses_no_record(self, cluster: QuorumCluster, record_property: Report) -> None:
         await check_fault(cluster, force_takeover, record_property)
+
+
+async def reboot_standbys_machine(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    async with undisturbed(cluster, owner, seconds=0):
+        await standby.shut_down()
+
+
+async def reboot_owners_machine(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    await owner.shut_down()
+    await expect_failover(cluster, standby)
+
+
+async def cut_owners_power(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    await cluster.sites.silence(owner.site)
+    await owner.kill()
+    await expect_failover(cluster, standby)
+
+
+async def shut_down_both_at_once(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    await asyncio.gather(owner.shut_down(), standby.shut_down())
+    await asyncio.gather(owner.boot(), standby.boot())
+
+
+async def shut_down_both_in_turn(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    """The machine with the stale replicas then runs alone, and must shut down without ever having had its disk."""
+    await standby.shut_down()
+    await cluster.until_writing(owner)
+    await owner.shut_down()
+
+    await standby.boot()
+    await until_logged(standby, FAILED_START)
+    await standby.shut_down()
+    await owner.boot()
+    await expect_failover(cluster, owner)
+
+
+async def exhaust_memory(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    """Leave the owner 200 MB for caches and buffers, and write four times as much through them."""
+    start = len(owner.journal)
+    await owner.run("""
+        mkdir -p /run/ballast
+        mount -t ramfs none /run/ballast
+        head -c $(($(grep MemAvailable /proc/meminfo | tr -cd 0-9) - 200000))K /dev/zero >/run/ballast/file
+        seq 4 | xargs -P4 -I% sh -c 'yes | head -c 200M >/srv/shop/bulk%'
+        sync
+        umount /run/ballast
+        rm /srv/shop/bulk?
+    """)
+    assert not re.findall("Out of memory.*|link to .* is down.*", owner.journal[start:])
+
+
+class TestOnTwoMachines:
+    @pytest_asyncio.fixture(scope="class", loop_scope="module")
+    @classmethod
+    async def cluster(
+        cls, require_root: None, tmp_path_factory: pytest.TempPathFactory
+    ) -> AsyncIterator[QuorumCluster]:
+        async with empty_machines(tmp_path_factory.mktemp("two")) as sites:
+            yield await set_up_cluster(sites)
+
+    @pytest.mark.parametrize(
+        ("fault", "restarts"),
+        [
+            (reboot_standbys_machine, 0),
+            (reboot_owners_machine, 1),
+            (exhaust_memory, 0),
+            (cut_owners_power, 1),
+            (shut_down_both_at_once, 1),
+            (shut_down_both_in_turn, 1),
+        ],
+    )
+    async def test_fault_loses_no_record(
+        self, cluster: QuorumCluster, fault: Fault, restarts: int, record_property: Report
+    ) -> None:
+        assert (await check_fault(cluster, fault, record_property)).restarts == restarts
 
 
 class TestMutant:

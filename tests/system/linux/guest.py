@@ -11,7 +11,7 @@ import shlex
 import shutil
 import signal
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -25,7 +25,7 @@ BOOT_SECONDS = 180.0
 STEP_SECONDS = 180.0
 """Timeout of a step, which takes a few seconds on an idle machine."""
 _POWER_OFF_SECONDS = 20.0
-_MEMORY_MIB = 640  # with 384 MiB, the kernel killed Corosync when it ran with sbd
+_MEMORY_MIB = 896  # a node with its own array uses 400 MiB
 _LOG_TAIL_LINES = 60
 _COMMAND_LINE_LIMIT = 4000
 """Limit on a serial line message; the tty line discipline accepts 4095 characters."""
@@ -129,13 +129,13 @@ class Guest:
         files: GuestFiles,
         network: Namespace,
         directory: Path,
-        system_disk: Path | None = None,
+        disks: Sequence[Path] = (),
         *,
         uses_seccomp: bool = False,
     ) -> "Guest":
         """Boot a guest with its own address in ``network``, and wait for its agent. Raises ProcessFailed.
 
-        With ``system_disk``, an ext4 image, a User-Mode Linux guest runs systemd and keeps its files across boots.
+        With ``disks``, a User-Mode Linux guest runs systemd, and keeps its files on the first, an ext4 image.
         Then, or if it ``uses_seccomp``, it traps system calls with seccomp, which is faster than ptrace.
         """
         name = f"guest{number}"
@@ -144,8 +144,9 @@ class Guest:
         command = network.inside(
             *("unshare", "--fork", "--pid", "--mount-proc", "--kill-child", "--"),
             *(_qemu_command if files.qemu else _uml_command)(number, files, directory),
-            *([f"ubd0={system_disk}", "PAIRVOL_SYSTEMD=yes"] if system_disk else []),
-            *(["seccomp=auto"] if system_disk or uses_seccomp else []),
+            *(f"ubd{position}={disk},,{disk.stem}" for position, disk in enumerate(disks)),  # with a serial number
+            *(["PAIRVOL_SYSTEMD=yes"] if disks else []),
+            *(["seccomp=auto"] if disks or uses_seccomp else []),
         )
         process = await ChildProcess.start(name, command, directory)
         guest = cls(number, process, directory)

@@ -18,7 +18,7 @@ ln -sf /usr/local/lib/pairvol/bin/pairvol /usr/local/bin/
 
 cat >/etc/systemd/system/address.service <<END
 [Unit]
-Before=corosync.service
+Before=network-online.target corosync.service
 [Service]
 Type=oneshot
 ExecStart=ip address replace 192.0.2.10$NUMBER/24 dev vec0

@@ -12,6 +12,10 @@ ExecStart=/bin/bash $PAIRVOL_GUEST/agent.sh
 WantedBy=multi-user.target
 END
     cat >/etc/systemd/system/guest-journal.service <<END
+[Unit]
+# It also records the shutdown.
+DefaultDependencies=no
+After=systemd-journald.service
 [Service]
 ExecStart=/bin/journalctl --follow --no-tail --output=short-precise
 StandardOutput=append:/share/journal.log
