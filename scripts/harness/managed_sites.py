@@ -12,9 +12,9 @@ from scripts.harness.witness import WitnessProcess
 from storage_model.options.address import Address
 from storage_model.options.secret import Secret
 from storage_model.options.token import JoinToken
-from target.api.commands.witness import WitnessSettings
 from target.api.protocol import JsonObject
 from target.backup.vault.setup import init_vault
+from target.catalog.witness import WitnessSettings
 from target.emulator.faults.proxy import LinkProxy
 from target.management.setup import commands
 from target.testing.harness.arrays import NamedTarget

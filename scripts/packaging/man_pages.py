@@ -8,8 +8,8 @@ from functools import partial
 from argparse_manpage.manpage import Manpage
 
 from target.cli.arguments import argument_parser, build_overview
-from target.cli.command import Command
 from target.cli.table import WORDS, load_commands, summarize_word
+from target.command_line.command import Command
 
 _UNWRAPPED = partial(argparse.RawDescriptionHelpFormatter, width=10_000)
 """A formatter that leaves the wrapping to man."""

@@ -3,7 +3,7 @@
 from dataclasses import KW_ONLY, dataclass
 from typing import Generic, TypeVar
 
-from storage_model.formats import Message
+from storage_model.formats import Request
 
 DRY_RUN = "dry_run"
 ACCEPT = "accept"
@@ -13,13 +13,6 @@ COMMON_ARGUMENTS = (DRY_RUN, ACCEPT, ADVICE, FORCE)
 """The arguments that each command accepts besides its request, unless it is read-only."""
 IS_CHANGED = "is_changed"
 """The key that the array adds to the result of such a command. It is False if the plan was empty."""
-
-
-class Request(Message, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The arguments of a command or of a step. An unknown one is an error, so that no option is silently ignored.
-
-    This class itself is the request of a command without arguments.
-    """
 
 
 RequestT = TypeVar("RequestT", bound=Request)

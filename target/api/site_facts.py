@@ -374,7 +374,7 @@ class CatalogProblem(Message, frozen=True):
 
 
 class InstallationRule(StrEnum):
-    """The rules of ``target.catalog.rules``."""
+    """The rules of ``target.configuration.rules``."""
 
     NAME = "name"
     LUN = "lun"

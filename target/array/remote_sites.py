@@ -11,8 +11,8 @@ from target.api.commands.schedule import ScheduleStatus
 from target.api.site_facts import CatalogProblem, Conflict, VaultFacts
 from target.array.volumes import ServedVolumes
 from target.catalog.catalog import Catalog
-from target.catalog.rules import SiteInventory, find_conflicts
 from target.configuration.remote_copy import RemoteCopyConfig
+from target.configuration.rules import SiteInventory, find_conflicts
 from target.configuration.witness import WitnessConfig
 from target.network.listening_sockets import ListeningSockets
 from target.replication.link.rpc import RpcHandler

@@ -34,9 +34,9 @@ from target.backup.model.requests import (
     VaultResult,
 )
 from target.catalog.periods import format_age, format_timing
-from target.cli.client import array_command
-from target.cli.commands.snapshot import AT_HELP, KEEP_HELP, NAME_HELP, add_notes, format_restored_volumes
-from target.cli.connection import SiteRule
+from target.command_line.client import array_command
+from target.command_line.connection import SiteRule
+from target.command_line.snapshot_text import AT_HELP, KEEP_HELP, NAME_HELP, add_notes, format_restored_volumes
 from target.management.pair_control.exit_codes import NOT_REACHED, OK, USER_ERROR
 from target.runtime.output.blocks import BAD, GOOD, WARNING, Block, Paragraph, Styled, Table
 from target.volumes.block_device import find_stable_path

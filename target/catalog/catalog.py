@@ -16,9 +16,9 @@ from typing import Annotated, NamedTuple, TypeVar
 from msgspec import Meta, field, structs
 
 from storage_model.formats import Stored, Unsigned
-from target.api.commands.witness import WitnessSettings
 from target.catalog.retention import Retention
 from target.catalog.settings import VolumeSettings
+from target.catalog.witness import WitnessSettings
 
 _T = TypeVar("_T")
 _ScheduleT = TypeVar("_ScheduleT", bound="Schedule")

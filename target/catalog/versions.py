@@ -16,7 +16,7 @@ the fact's change, that fact has been deleted. This gives three guarantees:
 
 Changes have random names instead of per-site counters, which a site that was restored from a backup would reuse.
 
-A merge can break a rule that spans entries. ``target.catalog.rules`` finds such conflicts afterwards.
+A merge can break a rule that spans entries. ``target.configuration.rules`` finds such conflicts afterwards.
 """
 
 from collections.abc import Iterator

@@ -2,14 +2,17 @@
 
 import argparse
 from collections.abc import Sequence
-from pathlib import PurePath
+from contextlib import AbstractAsyncContextManager, nullcontext
+from pathlib import Path, PurePath
 from typing import Any
 
-from storage_model.errors import ErrorCode, UserError
-from target.cli.command import Command
+from storage_model.errors import UserError
+from storage_model.process.locations import SYSTEM_STATE_DIR
+from target.api.protocol import JsonObject
 from target.cli.help_format import HelpFormatter
-from target.cli.parser import OneLineParser
 from target.cli.table import CCI_NAMES, NOUNS, TASKS, WORDS, load_commands, summarize_word
+from target.command_line.command import Command, UsageError
+from target.command_line.parser import OneLineParser
 from target.management.pair_control.exit_codes import USER_ERROR
 
 _EPILOG = """\
@@ -33,14 +36,6 @@ _INFORMATION_FLAGS = ("-h", "--help", "--version")
 _FLAGS_WITHOUT_VALUE = (*_INFORMATION_FLAGS, "--json", "--force", "--dry-run")
 
 
-class UsageError(UserError):
-    """Invalid arguments. Some commands report a result in the usual exit status, and so have another for errors."""
-
-    def __init__(self, error: UserError, exit_status: int) -> None:
-        super().__init__(error.problem, fix=error.fix, code=ErrorCode.INVALID_REQUEST)
-        self.exit_status = exit_status
-
-
 class _PrintVersion(argparse.Action):
     def __call__(self, parser: argparse.ArgumentParser, *_: object, **__: object) -> None:
         from storage_model.process.version import VERSION  # imported lazily: in a checkout, it runs git
@@ -52,8 +47,8 @@ class _PrintVersion(argparse.Action):
 def parse_arguments(arguments: Sequence[str], program: str = "pairvol") -> argparse.Namespace:
     """Parse the command line. If ``program`` has the name of a CCI command, that command is implied.
 
-    In the result, ``command`` is the ``Command`` object and ``verb`` its name. Raises UserError or, after --help or
-    --version, SystemExit.
+    In the result, ``command`` is the ``Command`` object and ``verb`` its name, and ``grant_paths`` is the
+    function :func:`_grant_paths`. Raises UserError or, after --help or --version, SystemExit.
     """
     if (name := PurePath(program).name) in CCI_NAMES:
         arguments = ["cci", name, *arguments]
@@ -78,11 +73,20 @@ def parse_arguments(arguments: Sequence[str], program: str = "pairvol") -> argpa
 def _parse_command(command: Command, arguments: list[str]) -> argparse.Namespace:
     parser = OneLineParser(command.name, command.replaced_options, **_describe_command(command))
     command.declare(parser)
-    parser.set_defaults(verb=command.name, command=command)
+    parser.set_defaults(verb=command.name, command=command, grant_paths=_grant_paths)
     try:
         return parser.parse(command.translate(arguments))
     except UserError as error:
         raise UsageError(error, command.error_status) from None
+
+
+def _grant_paths(state_dir: Path, command: str, request: JsonObject) -> AbstractAsyncContextManager[None]:
+    """Return the context in which the array with ``state_dir`` can reach the paths that ``request`` names."""
+    if state_dir.name != SYSTEM_STATE_DIR.name and "file" not in request:
+        return nullcontext()
+    from target.cli.paths.commands import grant_paths  # slow to import
+
+    return grant_paths(state_dir, command, request)
 
 
 def _is_incomplete(words: Sequence[str]) -> bool:

@@ -9,8 +9,8 @@ from contextlib import suppress
 from storage_model.errors import ErrorCode, PairvolError, UserError, fix_for_file
 from storage_model.volume import VolumeError
 from target.api.protocol import Failure
-from target.cli.arguments import UsageError, parse_arguments
-from target.cli.command import Command, print_error
+from target.cli.arguments import parse_arguments
+from target.command_line.command import Command, UsageError, print_error
 from target.management.pair_control.exit_codes import INTERRUPTED, UNREACHABLE, USER_ERROR
 
 

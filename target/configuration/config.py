@@ -24,7 +24,6 @@ from storage_model.reservations.replicated import SECOND_ARRAY_PORT_OFFSET
 from storage_model.site_names import SiteNames
 from target.api.verification import DEFAULT_INTERVAL_SECONDS
 from target.catalog.groups import Member
-from target.catalog.rules import MAX_ACCESS_RULES, MAX_VOLUMES
 from target.catalog.tuning import format_verify_interval, parse_verify_interval
 from target.configuration.access import NO_AUTH, AccessConfig, ChapConfig, check_luns
 from target.configuration.api_listener import ApiListener
@@ -33,6 +32,7 @@ from target.configuration.monitoring import EventsConfig, WebConfig
 from target.configuration.pairs import PairConfig, check_pairs, describe_member
 from target.configuration.portals import MAX_PORTAL_GROUPS, PortalGroupConfig, all_portal_groups, check_portal_groups
 from target.configuration.remote_copy import SERIAL_PATTERN, RemoteCopyConfig
+from target.configuration.rules import MAX_ACCESS_RULES, MAX_VOLUMES
 from target.configuration.schema import (
     ADDRESSES,
     COPY_RATE,

@@ -15,9 +15,9 @@ from pathlib import PurePath
 from storage_model.errors import UserError
 from storage_model.options.address import is_loopback
 from storage_model.options.secret import Secret
-from target.api.commands.witness import WitnessSettings
 from target.catalog.catalog import Account, Catalog
 from target.catalog.settings import Fence, Mode, ReadMode, VolumeSettings
+from target.catalog.witness import WitnessSettings
 from target.configuration.access import AccessConfig
 from target.configuration.config import ArrayConfig
 from target.configuration.pairs import PairConfig

@@ -20,9 +20,9 @@ from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 from target.api.commands.volumes import VOLUME_ADD, VolumeAddRequest
-from target.api.commands.witness import WitnessSettings
 from target.assembly.config_source import ConfigSource
 from target.catalog.settings import Fence, Mode
+from target.catalog.witness import WitnessSettings
 from target.configuration.access import AccessConfig
 from target.configuration.config import ArrayConfig
 from target.management.setup.commands import SiteOptions, init, join

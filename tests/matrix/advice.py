@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from scripts.harness.managed_sites import ManagedSite
-from target.cli.syntax import Syntax
 from target.cli.table import load_commands
+from target.command_line.syntax import Syntax
 from target.testing.harness.processes import ProcessResult
 from tests.matrix.installation import MatrixSetup, Property, Violation
 

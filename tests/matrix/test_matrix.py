@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 import pytest
 
-from target.cli.client import ConnectedCommand
 from target.cli.table import load_commands
+from target.command_line.client import ConnectedCommand
 from target.testing.harness.processes import ROOT, run_to_end
 from tests.matrix.cell import list_cells
 from tests.matrix.commands import INVOCATIONS, READ_ONLY_COMMANDS

@@ -12,8 +12,8 @@ from unittest.mock import patch
 from storage_model.errors import PairvolError
 from target.api.commands.pair import PAIR_RESYNC, PAIR_SPLIT
 from target.cli.arguments import parse_arguments
-from target.cli.portal_command import run_with_cdbs
 from target.cli.table import load_commands
+from target.command_line.portal_command import run_with_cdbs
 from target.management.pair_control.commands import resync, split
 from target.runtime.output import streams
 from target.runtime.output.streams import LiveOutput
@@ -28,7 +28,12 @@ TAKEOVER = "cci horctakeover"
 DELETE = "cci pairsplit -S"
 
 load_commands("cci", "pair", "status")  # an import within a run would escape the patches of ``print``
-_PRINTING_PREFIXES = ("target.cli.command", "target.cli.client", "target.health.cli")
+_PRINTING_PREFIXES = (
+    "target.cli.commands",
+    "target.command_line.command",
+    "target.command_line.client",
+    "target.health.cli",
+)
 _PRINTING_MODULES = [each for name, each in sys.modules.items() if name.startswith(_PRINTING_PREFIXES)]
 _WITH_CDBS = {
     PAIR_SPLIT.name: run_with_cdbs(PAIR_SPLIT, split, lambda result: ""),

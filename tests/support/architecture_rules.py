@@ -20,7 +20,14 @@ from pathlib import PurePosixPath
 
 PACKAGES = ("storage_model", "target", "initiator_shim")
 FIXTURES = ("target/testing/",)
-INITIATOR_USERS = (*FIXTURES, "target/cli/", "target/demo/", "target/health/cli/", "target/emulator/cli/")
+INITIATOR_USERS = (
+    *FIXTURES,
+    "target/cli/",
+    "target/command_line/",
+    "target/demo/",
+    "target/health/cli/",
+    "target/emulator/cli/",
+)
 MAX_FUNCTION_LINES = 70
 LONG_FILE_LINES = 1000
 

@@ -1,7 +1,7 @@
 """An array's configuration from the text of a file, or from a command line."""
 
 from target.assembly.config_source import ConfigSource
-from target.cli.commands.serve import parse_array_arguments
+from target.command_line.array_options import parse_array_arguments
 from target.configuration.config import ArrayConfig, parse_toml, read_document
 
 

@@ -28,8 +28,8 @@ from storage_model.pair.states import TRANSITIONS, PairVerb, Refusal
 from storage_model.site_names import SiteNames
 from target.api.commands.schedule import ScheduleKind, ScheduleStatus
 from target.api.health_report import ClusterHealth, NodeHealth, ScheduleSummary
-from target.cli.command import Command
 from target.cli.table import load_commands
+from target.command_line.command import Command
 from target.configuration.config import list_sections
 from target.configuration.schema import Key, Table, list_keys, write_value
 from target.emulator.checks.rules import RFC, Rule

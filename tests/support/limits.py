@@ -16,9 +16,9 @@ from target.backup.model.protocol import MAX_VOLUME_BYTES
 from target.backup.source.job import MAX_TRANSFERS_PER_VAULT
 from target.backup.vault.archive import MAX_STORED_VOLUMES
 from target.backup.vault.vault import MAX_BACKUPS, MAX_POINTS
-from target.catalog.rules import MAX_ACCESS_RULES, MAX_SCHEDULES, MAX_TOKENS, MAX_VOLUMES
 from target.ceph.record import MAX_GATEWAYS
 from target.configuration.portals import MAX_PORTAL_GROUPS, MAX_PORTALS
+from target.configuration.rules import MAX_ACCESS_RULES, MAX_SCHEDULES, MAX_TOKENS, MAX_VOLUMES
 from target.configuration.volumes import MAX_LUN, MAX_NAME_LENGTH
 from target.configuration.witness import MAX_ENDPOINTS
 from target.events.history import MAX_EVENTS

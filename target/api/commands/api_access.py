@@ -1,7 +1,7 @@
 """The declarations of ``token add``, ``token remove`` and ``site set --api``."""
 
-from storage_model.formats import Message
-from target.api.command import CommandSpec, Request
+from storage_model.formats import Message, Request
+from target.api.command import CommandSpec
 
 
 class ApiSite(Message, frozen=True):

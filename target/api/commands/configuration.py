@@ -1,7 +1,7 @@
 """The declarations of ``reload``, ``config show`` and ``site set``."""
 
-from storage_model.formats import Message
-from target.api.command import CommandSpec, Request
+from storage_model.formats import Message, Request
+from target.api.command import CommandSpec
 from target.api.protocol import JsonObject
 
 POOL_PREFIX = "rbd:"

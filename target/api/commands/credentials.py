@@ -4,8 +4,8 @@ from enum import StrEnum
 
 from msgspec import field
 
-from storage_model.formats import Message
-from target.api.command import CommandSpec, Request
+from storage_model.formats import Message, Request
+from target.api.command import CommandSpec
 
 
 class CredentialKind(StrEnum):

@@ -5,9 +5,9 @@ from typing import Annotated, Any
 from msgspec import Meta
 from msgspec.structs import asdict, force_setattr
 
-from storage_model.formats import Message
+from storage_model.formats import Message, Request
 from storage_model.options.token import redact_tokens
-from target.api.command import CommandSpec, Request
+from target.api.command import CommandSpec
 
 MAX_TEXT_LENGTH = 1000
 _MAX_TIME = 1 << 35  # in the year 3058; later times cannot be formatted everywhere

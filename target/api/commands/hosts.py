@@ -6,9 +6,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from msgspec import field
 
 from storage_model.errors import UserError
-from storage_model.formats import Message
+from storage_model.formats import Message, Request
 from storage_model.nexus import normalise_name
-from target.api.command import CommandSpec, Request
+from target.api.command import CommandSpec
 from target.api.plan import LossKind, format_accept
 from target.catalog.catalog import Account
 

@@ -1,7 +1,7 @@
 """The declarations of ``job list`` and ``job cancel``."""
 
-from storage_model.formats import Message
-from target.api.command import CommandSpec, Request
+from storage_model.formats import Message, Request
+from target.api.command import CommandSpec
 from target.api.progress import Progress
 
 

@@ -1,7 +1,7 @@
 """The declarations of ``site set --link-address``, ``site reconnect``, ``site rekey link`` and ``site set --trust``."""
 
-from storage_model.formats import Message
-from target.api.command import CommandSpec, Request
+from storage_model.formats import Message, Request
+from target.api.command import CommandSpec
 
 
 class LinkMoveRequest(Request, frozen=True):

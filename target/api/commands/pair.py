@@ -5,10 +5,10 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from storage_model.formats import Message
+from storage_model.formats import Message, Request
 from storage_model.pair.states import Side
 from storage_model.protocol.pair_status import PairStatus
-from target.api.command import CommandSpec, Request
+from target.api.command import CommandSpec
 from target.api.commands.hosts import WwidChanges
 from target.api.health_report import VolumeHealth
 from target.api.site_facts import QuorumHost

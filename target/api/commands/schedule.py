@@ -5,9 +5,9 @@ Intervals are text, such as "5min".
 
 from enum import StrEnum
 
-from storage_model.formats import Message
+from storage_model.formats import Message, Request
 from storage_model.options.sizes import format_bytes
-from target.api.command import CommandSpec, Request
+from target.api.command import CommandSpec
 from target.api.progress import format_time_left
 from target.catalog.periods import format_timing
 

@@ -2,8 +2,8 @@
 
 from typing import Literal
 
-from storage_model.formats import Message
-from target.api.command import CommandSpec, Request
+from storage_model.formats import Message, Request
+from target.api.command import CommandSpec
 
 
 class SiteRequest(Request, frozen=True):

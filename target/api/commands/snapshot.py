@@ -2,8 +2,8 @@
 
 from msgspec import field
 
-from storage_model.formats import Message
-from target.api.command import CommandSpec, Request
+from storage_model.formats import Message, Request
+from target.api.command import CommandSpec
 
 ABSENT = "absent"
 """The state in the result of ``snapshot delete`` if the snapshot did not exist."""

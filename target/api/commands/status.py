@@ -1,7 +1,8 @@
 """The declarations of ``health`` and ``status``."""
 
+from storage_model.formats import Request
 from target.api.array_report import ArrayReport
-from target.api.command import CommandSpec, Request
+from target.api.command import CommandSpec
 from target.api.health_report import Health
 from target.api.progress import Progress
 

@@ -2,8 +2,8 @@
 
 import re
 
-from storage_model.formats import Message
-from target.api.command import CommandSpec, Request
+from storage_model.formats import Message, Request
+from target.api.command import CommandSpec
 from target.api.commands.hosts import WwidChanges
 
 

@@ -5,9 +5,9 @@ from typing import Literal
 from msgspec import field
 from msgspec.structs import asdict
 
-from storage_model.formats import Message
+from storage_model.formats import Message, Request
 from storage_model.options.sizes import format_exact_size
-from target.api.command import CommandSpec, Request
+from target.api.command import CommandSpec
 from target.api.commands.hosts import WwidChanges
 from target.catalog.settings import Fence, Mode, ReadMode, VolumeSettings
 from target.catalog.tuning import NO_TUNING, Tuning

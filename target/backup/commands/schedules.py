@@ -35,7 +35,7 @@ from target.backup.service import get_backups
 from target.backup.source.job import BackupJob, describe_source
 from target.catalog.catalog import BACKUP, BackupSchedule, name_entry
 from target.catalog.periods import format_timing, parse_interval
-from target.catalog.rules import list_held
+from target.configuration.rules import list_held
 from target.configuration.volumes import check_name
 from target.management.commands.catalog_change import changing_catalog
 from target.management.commands.snapshot_schedules import (

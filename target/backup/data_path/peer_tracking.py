@@ -13,9 +13,8 @@ since. That base stays valid, because the vault reports the regions in which lat
 from collections.abc import Sequence
 from typing import Protocol
 
-from storage_model.formats import Message, Unsigned
+from storage_model.formats import Message, Request, Unsigned
 from storage_model.pair.dirty_bitmap import DirtyBitmap
-from target.api.command import Request
 from target.snapshots.change_tracker import ChangeTracker, TrackedPoint
 
 MAX_BITMAP_BYTES = 4 << 20

@@ -10,10 +10,10 @@ from typing import Annotated, Protocol, TypeAlias
 from msgspec import Meta, field
 from msgspec.structs import asdict
 
-from storage_model.formats import Message, Unsigned
+from storage_model.formats import Message, Request, Unsigned
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import BATCH_REGIONS, MAX_SCAN_REGIONS
-from target.api.command import CommandSpec, Request, RequestT, ResultT
+from target.api.command import CommandSpec, RequestT, ResultT
 from target.api.commands.schedule import NewerPoint, Promotion
 from target.catalog.settings import CommonSettings, Fence, ReadMode, VolumeSettings
 

@@ -1,7 +1,7 @@
 """The declarations of the ``backup`` commands. Intervals are text, such as "5min"."""
 
-from storage_model.formats import Message
-from target.api.command import CommandSpec, Request
+from storage_model.formats import Message, Request
+from target.api.command import CommandSpec
 from target.api.commands.schedule import (
     ScheduleList,
     ScheduleResult,

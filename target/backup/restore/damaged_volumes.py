@@ -13,12 +13,12 @@ from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UserError, list_names
+from storage_model.formats import Request
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairVerb
 from storage_model.pair.timeouts import WITNESS_POLL_INTERVAL_SECONDS, WITNESS_POLLS_PER_INCREMENT
 from storage_model.volume import MediumFailure
-from target.api.command import Request
 from target.api.plan import Loss, LossKind, Plan
 from target.api.site_facts import CauseKind
 from target.array.array import Array

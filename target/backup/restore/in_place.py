@@ -18,11 +18,11 @@ from itertools import count
 from pathlib import Path
 
 from storage_model.errors import UserError, list_names
+from storage_model.formats import Request
 from storage_model.options.sizes import format_exact_size
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import PointRestore, RestoreSize, SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
-from target.api.command import Request
 from target.api.commands.snapshot import SnapshotInfo
 from target.api.plan import Loss, LossKind, Plan, SpaceNeed
 from target.api.progress import Progress

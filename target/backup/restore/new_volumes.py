@@ -20,10 +20,10 @@ from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UserError
+from storage_model.formats import Request
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.restored_wwid import make_restored_wwid
 from storage_model.volume import SpaceExhausted, VolumeError
-from target.api.command import Request
 from target.api.commands.volumes import VolumeResult
 from target.api.plan import Loss, LossKind, Plan, SpaceNeed
 from target.array.served_volume import ServedVolume

@@ -42,8 +42,8 @@ from target.backup.source.provenance import (
     observe,
 )
 from target.catalog.catalog import BACKUP, BackupSchedule, name_entry
-from target.catalog.rules import list_held
 from target.configuration.pairs import describe_settings
+from target.configuration.rules import list_held
 from target.management.execution.scheduled_job import (
     REFRESH_SECONDS,
     ScheduledJob,

@@ -8,9 +8,9 @@ import tomli_w
 
 from target.api.commands.configuration import CONFIG_SHOW, RELOAD, ReloadResult
 from target.api.protocol import JsonObject
-from target.cli.client import array_command
-from target.cli.command import SURPLUS_WORD, LocalCommand
-from target.cli.connection import SiteRule
+from target.command_line.client import array_command
+from target.command_line.command import SURPLUS_WORD, LocalCommand
+from target.command_line.connection import SiteRule
 from target.management.pair_control.exit_codes import OK
 
 
@@ -54,7 +54,7 @@ def _print_example(args: argparse.Namespace) -> int:
 
 
 def _add_check_arguments(parser: argparse.ArgumentParser) -> None:
-    from target.cli.commands.serve import add_array_arguments  # imports the array, which only this command needs
+    from target.command_line.array_options import add_array_arguments  # slow to import
 
     add_array_arguments(parser)
 

@@ -12,8 +12,8 @@ from storage_model.errors import UserError
 from target.api.client import ApiClient
 from target.api.commands.events import EVENTS, EventsRequest, EventsResult
 from target.catalog.periods import parse_interval
-from target.cli.client import array_command, print_result
-from target.cli.connection import SiteRule
+from target.command_line.client import array_command, print_result
+from target.command_line.connection import SiteRule
 from target.runtime.output.blocks import BAD, WARNING, Block, Paragraph, Styled
 
 _FOLLOW_SECONDS = 1.0

@@ -26,9 +26,9 @@ from target.api.commands.hosts import (
     Portal,
 )
 from target.catalog.catalog import Account
-from target.cli.client import Call, array_command, choosing_command
-from target.cli.command import SURPLUS_WORD
-from target.cli.connection import SiteRule
+from target.command_line.client import Call, array_command, choosing_command
+from target.command_line.command import SURPLUS_WORD
+from target.command_line.connection import SiteRule
 from target.runtime.output.blocks import GOOD, WARNING, Cell, Output, Paragraph, Styled, Table
 
 _PATH_SETTINGS = """\

@@ -4,9 +4,9 @@ import argparse
 import time
 
 from target.api.commands.job import JOB_CANCEL, JOB_LIST, CancelResult, JobInfo, JobList
-from target.cli.client import array_command
-from target.cli.connection import SiteRule
-from target.cli.progress_view import format_progress
+from target.command_line.client import array_command
+from target.command_line.connection import SiteRule
+from target.command_line.progress_view import format_progress
 from target.runtime.output.blocks import Output, Table
 
 _CANCEL_EPILOG = """\

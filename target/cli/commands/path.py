@@ -9,12 +9,12 @@ from collections.abc import Awaitable, Callable
 from storage_model.errors import ErrorCode, UserError
 from storage_model.process.service import is_service
 from target.api.command import IS_CHANGED
-from target.cli.command import LocalCommand
 from target.cli.paths.commands import print_problem, warn_of_activation
 from target.cli.paths.grants import Grants, Holder, Installation, open_grants
 from target.cli.paths.needs import Need
 from target.cli.paths.permissions import PathUse, ServiceAccount
 from target.cli.systemd import ARRAY_SERVICE
+from target.command_line.command import LocalCommand
 from target.runtime.output.blocks import Table
 from target.runtime.output.streams import render
 from target.volumes.block_device import find_stable_path

@@ -17,8 +17,9 @@ from storage_model.pair.states import FenceLevel
 from storage_model.process.service import configure_logging
 from target.assembly.config_source import ConfigSource
 from target.cli.array import parse_fault_control, serving
-from target.cli.command import LocalCommand
-from target.cli.commands.serve import VOLUME_SETTING_ADVICE, add_array_arguments
+from target.cli.commands.serve import VOLUME_SETTING_ADVICE
+from target.command_line.array_options import add_array_arguments
+from target.command_line.command import LocalCommand
 from target.emulator.checks.rules import MUST, Rule, parse_rules
 from target.emulator.control.testbed import Testbed
 from target.iscsi import tracing

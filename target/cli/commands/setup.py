@@ -14,9 +14,9 @@ from storage_model.options.address import ISCSI_PORT
 from storage_model.process.locations import default_state_dir
 from target.api.commands.configuration import POOL_PREFIX
 from target.api.protocol import JsonObject
-from target.cli.command import LocalCommand
-from target.cli.confirmation import add_confirmations
 from target.cli.systemd import ARRAY_SERVICE
+from target.command_line.command import LocalCommand
+from target.command_line.confirmation import add_confirmations
 from target.management.setup.options import DEFAULT_RETENTION, LINK_PORT, VAULT_PORT
 
 _EPILOG = """\

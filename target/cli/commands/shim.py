@@ -22,8 +22,8 @@ from storage_model.process.memory_pressure import become_io_flusher
 from storage_model.process.secret_files import read_secret_file
 from storage_model.process.service import configure_logging
 from storage_model.process.standard_streams import non_blocking_streams
-from target.cli.command import LocalCommand
 from target.cli.systemd import SHIM_SERVICE, install_file
+from target.command_line.command import LocalCommand
 
 _LOCAL_ARRAY = Address("127.0.0.1", ISCSI_PORT)
 _SERVICE_TOKEN = Path("/etc/pairvol/shim.token")

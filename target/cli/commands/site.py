@@ -46,10 +46,10 @@ from target.api.commands.site import (
     SiteReplaceResult,
 )
 from target.api.protocol import DEFAULT_API_PORT
-from target.cli.client import Call, array_command, choosing_command
-from target.cli.command import LocalCommand
 from target.cli.commands.setup import add_state_arguments, add_store_arguments, check_store_arguments, run_setup
-from target.cli.connection import SiteRule
+from target.command_line.client import Call, array_command, choosing_command
+from target.command_line.command import LocalCommand
+from target.command_line.connection import SiteRule
 from target.runtime.output.blocks import BAD, GOOD, Block, Cell, Output, Styled, Table
 
 _EPILOG = """\

@@ -8,7 +8,6 @@ from typing import Any
 from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
 from target.api.commands.exports import SNAPSHOT_EXPORT, SNAPSHOT_UNEXPORT, ExportRequest, ExportResult, UnexportResult
-from target.api.commands.hosts import list_wwid_steps
 from target.api.commands.schedule import SNAPSHOT_SCHEDULE, SNAPSHOT_SCHEDULES, ScheduleList, ScheduleResult
 from target.api.commands.snapshot import (
     ABSENT,
@@ -21,11 +20,11 @@ from target.api.commands.snapshot import (
     SnapshotList,
     SnapshotResult,
 )
-from target.cli.client import Call, array_command, choosing_command
-from target.cli.connection import SiteRule
+from target.command_line.client import Call, array_command, choosing_command
+from target.command_line.connection import SiteRule
+from target.command_line.snapshot_text import AT_HELP, KEEP_HELP, NAME_HELP, add_notes, format_restored_volumes
 from target.runtime.output.blocks import BAD, GOOD, WARNING, Block, Paragraph, Styled, Table
 
-NAME_HELP = "name of a volume or a group"
 _CREATE_EPILOG = """\
 The snapshot is crash-consistent across all volumes of NAME, and is stored at one site only.
 
@@ -66,10 +65,6 @@ def _format_time(snapshot: SnapshotInfo) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(snapshot.created_at))
 
 
-def add_notes(result: SnapshotResult | ScheduleResult, *lines: str) -> str:
-    return "\n".join((*lines, *(f"note: {note}" for note in result.notes)))
-
-
 def _format_created(result: SnapshotResult) -> str:
     volumes = ", ".join(result.volumes)
     return add_notes(result, f"snapshot {result.snapshot} of {result.name} created at {result.site}: {volumes}")
@@ -81,13 +76,6 @@ def _format_restored(result: RestoreResult) -> str:
     if result.is_aborted:
         title = f"the restore of {result.name} to {what} is aborted"
     return format_restored_volumes(result, title)
-
-
-def format_restored_volumes(result: RestoreResult, title: str) -> str:
-    lines = [title, *(f"  volume {name}: WWID {wwid}" for name, wwid in result.wwids.items())]
-    lines += [f"  replication of {name}: {state}" for name, state in result.pairs.items()]
-    steps = list_wwid_steps(result.old_wwids, result.wwids, result.stale_hosts)
-    return "\n".join((add_notes(result, *lines), *steps))
 
 
 def _format_deleted(result: SnapshotResult) -> str:
@@ -165,8 +153,6 @@ examples:
   pairvol snapshot schedule shop --every 1h --keep 24
   pairvol snapshot schedule shop --every 1h --keep 24,7d,4w
   pairvol snapshot schedule shop --at 02:30 --keep 7"""
-AT_HELP = "a time of day in UTC, such as 02:30; a new schedule then defaults to --every 1d"
-KEEP_HELP = "the last N, all:AGE, and periods that keep one each, such as 24 or 12,all:1d,30d"
 
 
 def _add_schedule_arguments(parser: argparse.ArgumentParser) -> None:

@@ -4,8 +4,8 @@ import argparse
 import json
 
 from target.api.commands.api_access import TOKEN_ADD, TOKEN_REMOVE, ApiSite, TokenAddResult, TokenRemoveResult
-from target.cli.client import array_command
-from target.cli.connection import SiteRule
+from target.command_line.client import array_command
+from target.command_line.connection import SiteRule
 
 _ADD_EPILOG = """\
 example:

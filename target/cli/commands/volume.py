@@ -36,11 +36,11 @@ from target.api.commands.volumes import (
 )
 from target.catalog.settings import Fence, Mode, ReadMode
 from target.catalog.tuning import DEFAULT, NO_TUNING, list_options, spell_option
-from target.cli.client import Call, array_command, choosing_command
-from target.cli.command import SURPLUS_WORD
 from target.cli.commands.pair import VERIFY
-from target.cli.connection import SiteRule
-from target.cli.portal_command import run_with_cdbs
+from target.command_line.client import Call, array_command, choosing_command
+from target.command_line.command import SURPLUS_WORD
+from target.command_line.connection import SiteRule
+from target.command_line.portal_command import run_with_cdbs
 from target.health.cli.view import style_state
 from target.management.pair_control.commands import activate
 from target.management.pair_control.exit_codes import NOT_REACHED, OK

@@ -13,14 +13,15 @@ from storage_model.process.locations import default_witness_dir
 from storage_model.process.secret_files import read_secret_file
 from storage_model.process.service import configure_logging, is_service
 from storage_model.process.standard_streams import non_blocking_streams, print_checked
-from target.api.commands.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult, WitnessSettings
+from target.api.commands.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult
 from target.api.plan import Loss, LossKind, Plan
 from target.api.prompt import confirm_plan
-from target.cli.client import array_command
-from target.cli.command import LocalCommand
+from target.catalog.witness import WitnessSettings
 from target.cli.commands.setup import parse_port
-from target.cli.confirmation import add_confirmations, read_consent
 from target.cli.systemd import WITNESS_SERVICE
+from target.command_line.client import array_command
+from target.command_line.command import LocalCommand
+from target.command_line.confirmation import add_confirmations, read_consent
 from target.management.setup.options import WITNESS_PORT
 
 _MAX_FILE_BYTES = 16 << 10

@@ -15,12 +15,12 @@ from target.api.commands.stores import VOLUME_MOVE, is_url
 from target.api.commands.volumes import VOLUME_ADD, VOLUME_REMOVE
 from target.api.protocol import JsonObject
 from target.backup.model.requests import BACKUP_PROMOTE, BACKUP_RESTORE
-from target.cli.command import print_error
 from target.cli.paths.grants import Installation, granted_for_command, granted_for_reload
 from target.cli.paths.hiding import advise_filters
 from target.cli.paths.needs import Need, list_ceph_needs
 from target.cli.paths.permissions import PathUse, ServiceAccount
 from target.cli.systemd import ARRAY_SERVICE
+from target.command_line.command import print_error
 from target.volumes.block_device import find_stable_path, is_block_device
 
 

@@ -10,9 +10,9 @@ from storage_model.options.sizes import parse_size
 from target.array.array import Array
 from target.array.reload import Reloader
 from target.array.served_volume import ServedVolume
-from target.catalog.rules import MAX_VOLUMES
 from target.configuration.config import ArrayConfig, assign_default_files
 from target.configuration.lun_history import first_free
+from target.configuration.rules import MAX_VOLUMES
 from target.configuration.schema import check_unique
 from target.configuration.volume_files import load_volume_option
 from target.configuration.volumes import VolumeConfig

@@ -13,10 +13,10 @@ from target.api.array_report import ArrayReport
 from target.api.client import ApiClient
 from target.api.commands.status import HEALTH, STATUS, HealthRequest, Status, StatusRequest
 from target.api.health_report import Health
-from target.cli.client import ApiCommand, add_json, add_name, print_result
-from target.cli.connection import SiteRule, parse_seconds
-from target.cli.progress_view import RateEstimator, present_progress
-from target.cli.scsi_pairs import ScsiPairs
+from target.command_line.client import ApiCommand, add_json, add_name, print_result
+from target.command_line.connection import SiteRule, parse_seconds
+from target.command_line.progress_view import RateEstimator, present_progress
+from target.command_line.scsi_pairs import ScsiPairs
 from target.health.cli.array_view import format_array_report
 from target.health.cli.view import present_health, present_status
 from target.health.status import report_health, report_status

@@ -17,7 +17,7 @@ from target.api.site_facts import (
     SiteFacts,
     name_volume,
 )
-from target.catalog.rules import find_shared_luns, find_shared_wwids
+from target.configuration.rules import find_shared_luns, find_shared_wwids
 from target.health.findings.snapshots import suggest_freeing_space
 
 LOW_SPACE_RATIO = 0.05

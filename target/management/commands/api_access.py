@@ -10,9 +10,9 @@ from contextlib import suppress
 from dataclasses import replace
 
 from storage_model.errors import UserError
+from storage_model.formats import Request
 from storage_model.options.address import Address, is_wildcard_address, split_address
 from storage_model.options.token import API_TOKEN_PREFIX, redact_tokens
-from target.api.command import Request
 from target.api.commands.api_access import (
     API_SET,
     TOKEN_ADD,
@@ -29,8 +29,8 @@ from target.api.plan import Plan
 from target.api.protocol import DEFAULT_API_PORT
 from target.array.portals import list_portals
 from target.catalog.catalog import ApiToken
-from target.catalog.rules import check_change
 from target.configuration.api_listener import ApiListener
+from target.configuration.rules import check_change
 from target.configuration.volumes import check_name
 from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
 from target.management.commands.configuration import check_is_this_site

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from storage_model.errors import CheckCondition, UserError
-from storage_model.formats import Message
+from storage_model.formats import Message, Request
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairRefused, Restart
 from storage_model.pair.states import PairRole, Refusal, Side
@@ -24,7 +24,6 @@ from storage_model.protocol.pair_status import HostService, PairStatus, StatusFl
 from storage_model.snapshot import UNLIMITED_BYTES
 from storage_model.standards.scsi_sense_codes import format_sense
 from target.api.array_report import ArrayReport
-from target.api.command import Request
 from target.api.commands.pair import PairUsage, ReplicaUsage, UsageRequest
 from target.array.quorum_hosts import list_quorum_hosts
 from target.configuration.portals import all_portal_groups

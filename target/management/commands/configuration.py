@@ -6,8 +6,8 @@ from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UserError
+from storage_model.formats import Request
 from storage_model.options.address import Address, is_wildcard_address, split_address
-from target.api.command import Request
 from target.api.commands.configuration import (
     CONFIG_SHOW,
     PORTAL_SET,

@@ -11,9 +11,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from storage_model.errors import ErrorCode, UserError
+from storage_model.formats import Request
 from storage_model.options.secret import SecretSource
 from storage_model.process.locations import SECRETS_DIRECTORY
-from target.api.command import Request
 from target.api.commands.credentials import (
     CREDENTIAL_LIST,
     CREDENTIAL_REVOKE,

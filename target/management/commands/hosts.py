@@ -13,13 +13,12 @@ from ipaddress import ip_network
 
 from storage_model.disk_identity import MIGRATED_PREFIX
 from storage_model.errors import ErrorCode, UserError, suggest_name
-from storage_model.formats import Message
+from storage_model.formats import Message, Request
 from storage_model.nexus import is_full_name, normalise_name
 from storage_model.options.address import peer_address, split_address
 from storage_model.options.secret import make_secret
 from storage_model.options.token import ShimToken
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name, name_shim
-from target.api.command import Request
 from target.api.commands.hosts import (
     HOST_ADD,
     HOST_LIST,
@@ -41,9 +40,9 @@ from target.api.plan import Loss, LossKind, Plan
 from target.array.portals import list_portals
 from target.catalog.catalog import Account, Catalog, Host, VolumeMapping
 from target.catalog.groups import Groups, Member
-from target.catalog.rules import SiteInventory, check_change
 from target.configuration.access import check_chap_user, parse_network
 from target.configuration.config import check_iqn
+from target.configuration.rules import SiteInventory, check_change
 from target.events.history import select_events
 from target.iscsi.access import NOBODY, AccessRule
 from target.iscsi.transport import PortalConnection

@@ -4,7 +4,7 @@ import asyncio
 from dataclasses import replace
 
 from storage_model.errors import ErrorCode, UserError
-from target.api.command import Request
+from storage_model.formats import Request
 from target.api.commands.job import JOB_CANCEL, JOB_LIST, CancelRequest, CancelResult, JobInfo, JobList
 from target.api.plan import Plan
 from target.management.commands.background_work import list_background_work

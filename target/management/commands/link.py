@@ -6,10 +6,9 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from storage_model.errors import UserError
-from storage_model.formats import Message
+from storage_model.formats import Message, Request
 from storage_model.options.address import Address
 from storage_model.pair.states import FenceLevel, PairState
-from target.api.command import Request
 from target.api.commands.link import (
     LINK_RECONNECT,
     LINK_REKEY,

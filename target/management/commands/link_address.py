@@ -15,8 +15,8 @@ import logging
 from dataclasses import replace
 
 from storage_model.errors import UserError
+from storage_model.formats import Request
 from storage_model.options.address import Address, is_wildcard_address, split_address
-from target.api.command import Request
 from target.api.commands.link import (
     LINK_MOVE,
     LinkMoveRequest,

@@ -4,8 +4,8 @@ import asyncio
 from contextlib import suppress
 
 from storage_model.errors import UnknownName, UserError, suggest_name
+from storage_model.formats import Request
 from storage_model.nexus import is_full_name
-from target.api.command import Request
 from target.api.commands.events import EVENTS, Cursor, Event, EventsRequest, EventsResult
 from target.api.protocol import MAX_REPLY_BYTES, JsonObject
 from target.catalog.groups import Groups

@@ -7,8 +7,8 @@ a site that is not, because the host may attach to the old disk there again.
 from contextlib import AsyncExitStack, suppress
 
 from storage_model.errors import ErrorCode, UserError, list_names
+from storage_model.formats import Request
 from storage_model.nexus import is_full_name, normalise_name
-from target.api.command import Request
 from target.api.commands.hosts import (
     HOST_REATTACH,
     HostReattachRequest,

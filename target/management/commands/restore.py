@@ -7,14 +7,13 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict, replace
 
 from storage_model.errors import UserError, list_names
-from storage_model.formats import Message
+from storage_model.formats import Message, Request
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
 from storage_model.snapshot import RestoreSize, describe_lost_regions, describe_suspicion
-from target.api.command import Request
 from target.api.commands.hosts import list_replacement_steps
 from target.api.commands.snapshot import SNAPSHOT_RESTORE, RestoreRequest, RestoreResult, SnapshotInfo
 from target.api.plan import Loss, LossKind, Plan, SpaceNeed

@@ -7,11 +7,11 @@ from dataclasses import replace
 from pathlib import PurePath
 
 from storage_model.errors import UserError, list_names
+from storage_model.formats import Request
 from storage_model.pair.record import PairRefused
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.tiebreak import is_failover_ready
 from storage_model.pair.timeouts import REPLACEMENT_WAIT_SECONDS
-from target.api.command import Request
 from target.api.commands.site import (
     SITE_LIST,
     SITE_REMOVE,

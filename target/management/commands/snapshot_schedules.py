@@ -5,8 +5,8 @@ from dataclasses import replace
 from typing import TypeVar
 
 from storage_model.errors import UserError
+from storage_model.formats import Request
 from storage_model.snapshot import MAX_RETAINED_SNAPSHOTS, SnapshotKind
-from target.api.command import Request
 from target.api.commands.schedule import (
     SNAPSHOT_SCHEDULE,
     SNAPSHOT_SCHEDULES,
@@ -29,7 +29,7 @@ from target.catalog.periods import (
     parse_time_of_day,
 )
 from target.catalog.retention import parse_retention
-from target.catalog.rules import check_change
+from target.configuration.rules import check_change
 from target.configuration.volumes import check_name
 from target.management.commands.catalog_change import CatalogChange, changing_catalog
 from target.management.commands.snapshots import list_snapshots

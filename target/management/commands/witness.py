@@ -9,11 +9,12 @@ import secrets
 from dataclasses import replace
 
 from storage_model.errors import UserError
+from storage_model.formats import Request
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter
-from target.api.command import Request
-from target.api.commands.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult, WitnessSettings
+from target.api.commands.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult
 from target.api.plan import Loss, LossKind, Plan
+from target.catalog.witness import WitnessSettings
 from target.configuration.credentials import load_witness
 from target.configuration.derivation import derive_witness
 from target.configuration.witness import parse_witness

@@ -11,19 +11,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeAlias, get_type_hints
 
 from storage_model.errors import ErrorCode, UserError
-from storage_model.formats import Message, from_json_value, to_json_value
+from storage_model.formats import Message, Request, from_json_value, to_json_value
 from target.api.advice_binding import check_advice
-from target.api.command import (
-    ACCEPT,
-    ADVICE,
-    DRY_RUN,
-    FORCE,
-    IS_CHANGED,
-    CommandSpec,
-    Request,
-    RequestT,
-    ResultT,
-)
+from target.api.command import ACCEPT, ADVICE, DRY_RUN, FORCE, IS_CHANGED, CommandSpec, RequestT, ResultT
 from target.api.plan import Consent, DryRunEnded, Plan, SpaceNeed
 from target.api.progress import Progress
 from target.api.protocol import JsonObject

@@ -16,7 +16,7 @@ from target.array.array import Array
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import take_snapshot
 from target.catalog.catalog import SCHEDULE, SnapshotSchedule, name_entry
-from target.catalog.rules import list_held
+from target.configuration.rules import list_held
 from target.management.execution.backups import Backups
 from target.management.execution.scheduled_job import (
     MAX_TURNS,

@@ -1,7 +1,7 @@
 """The interface through which the operations on pairs reach an array, and the one through which they report. [C]
 
-``pairvol cci`` implements :class:`PairAccess` with the vendor CDBs (``target/cli/scsi_pairs.py``). The commands that
-run in the array call its pairs directly (``target/management/commands/array_pairs.py``).
+``pairvol cci`` implements :class:`PairAccess` with the vendor CDBs (``target/command_line/scsi_pairs.py``). The
+commands that run in the array call its pairs directly (``target/management/commands/array_pairs.py``).
 """
 
 from collections.abc import Callable, Collection, Sequence

@@ -41,9 +41,9 @@ from target.api.site_facts import CatalogProblem, name_volume
 from target.array.array import Array
 from target.array.reload import Reloader
 from target.catalog.catalog import Catalog, Creation, Reconfiguration, Removal, VolumeEntry
-from target.catalog.rules import format_make_local
 from target.catalog.versions import CatalogVersion, Change
 from target.configuration.derivation import derive_access_rules, derive_witness
+from target.configuration.rules import format_make_local
 from target.configuration.volumes import Pending
 from target.management.reconcile.revocations import watch_witness
 from target.management.reconcile.shared_catalog import HOSTS, WITNESS, PassResult, SharedCatalog

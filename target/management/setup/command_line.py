@@ -11,9 +11,9 @@ from storage_model.errors import UserError
 from storage_model.options.address import Address, is_wildcard_address, parse_host, peer_address, split_address
 from storage_model.options.token import JoinToken
 from storage_model.process.locations import default_state_dir
-from target.api.commands.witness import WitnessSettings
 from target.api.plan import Consent
 from target.api.protocol import JsonObject
+from target.catalog.witness import WitnessSettings
 from target.configuration.config import check_iqn
 from target.configuration.schema import Origin, parse_address, read_table
 from target.configuration.volumes import check_name

@@ -14,10 +14,10 @@ from storage_model.errors import UserError
 from storage_model.options.address import ISCSI_PORT, Address, is_loopback
 from storage_model.options.token import JoinToken
 from storage_model.process.locations import SECRETS_DIRECTORY, SITE_RECORD_FILE, is_witness_dir
-from target.api.commands.witness import WitnessSettings
 from target.api.plan import Consent, Loss, Plan
 from target.api.prompt import confirm_plan
 from target.api.protocol import JsonObject
+from target.catalog.witness import WitnessSettings
 from target.configuration.array_identity import generate_serial
 from target.configuration.derivation import WEB_PASSWORD
 from target.configuration.site_record import DefaultStore, Setup

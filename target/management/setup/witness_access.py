@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret
 from storage_model.options.token import WitnessToken
-from target.api.commands.witness import WitnessSettings
+from target.catalog.witness import WitnessSettings
 from target.configuration.credentials import load_witness_credentials
 from target.configuration.witness import WitnessConfig
 from target.network.dialer import WrongServer, dial

@@ -10,7 +10,7 @@ import pytest
 from initiator_shim.initiator.transport import IscsiSession
 from pairvol.testing import IscsiArray
 from target.assembly.config_source import ConfigSource
-from target.cli.commands.serve import parse_array_arguments
+from target.command_line.array_options import parse_array_arguments
 from tests.support import fast_path_session
 from tests.support.client_tools import run_tool
 from tests.support.iscsi_driver import TARGET

@@ -8,8 +8,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from storage_model.errors import UserError
+from storage_model.formats import Request
 from storage_model.protocol.link_frames import Frame
-from target.api.command import Request
 from target.assembly.command_table import COMMANDS, PEER_STEPS
 from target.assembly.running_array import create_management
 from target.management.execution import jobs

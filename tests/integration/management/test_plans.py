@@ -11,8 +11,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from storage_model.errors import UserError
-from storage_model.formats import Message
-from target.api.command import CommandSpec, Request
+from storage_model.formats import Message, Request
+from target.api.command import CommandSpec
 from target.api.commands.pair import PAIR_USAGE
 from target.api.plan import Loss, LossKind, Plan, SpaceNeed
 from target.api.protocol import JsonObject

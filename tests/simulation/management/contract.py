@@ -16,8 +16,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
-from target.cli.client import ApiCommand
 from target.cli.table import load_commands
+from target.command_line.client import ApiCommand
 from tests.simulation.management.cell import CellFailed, Lab
 from tests.simulation.management.invocations import INVOCATIONS, Invocation
 from tests.simulation.management.observation import State, observe, read_wwids

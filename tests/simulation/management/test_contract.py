@@ -4,8 +4,8 @@ import sys
 
 import pytest
 
-from target.cli.client import ApiCommand
 from target.cli.table import load_commands
+from target.command_line.client import ApiCommand
 from target.testing.harness.processes import run_to_end
 from tests.matrix.commands import READ_ONLY_COMMANDS
 from tests.simulation.management.contract import ACTIONS, CHECKED

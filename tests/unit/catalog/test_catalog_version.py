@@ -10,7 +10,6 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from target.api.commands.witness import WitnessSettings
 from target.catalog import versions as catalog_version
 from target.catalog.catalog import (
     Account,
@@ -26,6 +25,7 @@ from target.catalog.catalog import (
 from target.catalog.retention import Retention
 from target.catalog.settings import VolumeSettings
 from target.catalog.versions import CatalogVersion, Outline
+from target.catalog.witness import WitnessSettings
 
 DEPTH = int(os.environ.get("PAIRVOL_CATALOG_DEPTH", "4"))
 NAME = "node"

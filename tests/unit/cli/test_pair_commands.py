@@ -17,13 +17,13 @@ from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState, 
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState, mark_shared_names
 from target.cli.arguments import parse_arguments
-from target.cli.client import ConnectedCommand
 from target.cli.commands.cci.pairs import build_pair_command
 from target.cli.commands.pair import format_verify
-from target.cli.connection import select_array
 from target.cli.main import main
-from target.cli.progress_view import format_progress
 from target.cli.table import load_commands
+from target.command_line.client import ConnectedCommand
+from target.command_line.connection import select_array
+from target.command_line.progress_view import format_progress
 from target.management.pair_control.display import (
     PairUnit,
     as_json,

@@ -6,8 +6,8 @@ import pytest
 
 from storage_model.errors import UserError, suggest_name
 from target.cli.arguments import parse_arguments
-from target.cli.command import Command
 from target.cli.table import load_commands
+from target.command_line.command import Command
 
 
 def explain(*words: str) -> str:

@@ -6,10 +6,10 @@ import sys
 
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.errors import UserError
-from target.cli.client import ScsiCommand, print_plan
-from target.cli.connection import SiteRule
-from target.cli.progress_view import ProgressView
-from target.cli.selection import (
+from target.command_line.client import ScsiCommand, print_plan
+from target.command_line.connection import SiteRule
+from target.command_line.progress_view import ProgressView
+from target.command_line.selection import (
     SessionPairs,
     add_cci_selection,
     add_owner,

@@ -9,11 +9,10 @@ import asyncio
 from collections.abc import Sequence
 
 from storage_model.errors import UserError
-from storage_model.formats import Message
+from storage_model.formats import Message, Request
 from storage_model.options.sizes import check_whole_blocks, format_bytes, format_exact_size, parse_size
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import StatusFlag
-from target.api.command import Request
 from target.api.commands.volumes import VOLUME_GROW, VolumeGrowRequest, VolumeGrowResult
 from target.api.plan import Plan
 from target.api.progress import Progress

@@ -14,11 +14,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from storage_model.errors import ErrorCode, UnknownName, UserError, suggest_name
+from storage_model.formats import Request
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.pair_status import PairStatus
-from target.api.command import Request
 from target.api.commands.pair import UsageRequest
 from target.api.commands.stores import VOLUME_MOVE, VolumeMoveRequest, VolumeMoveResult
 from target.api.plan import Loss, LossKind, Plan, SpaceNeed

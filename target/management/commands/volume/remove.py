@@ -6,8 +6,8 @@ from contextlib import suppress
 from dataclasses import replace
 
 from storage_model.errors import UnknownName, UserError, did_you_mean, suggest_name
+from storage_model.formats import Request
 from storage_model.pair.states import PairRole
-from target.api.command import Request
 from target.api.commands.volumes import (
     VOLUME_REMOVE,
     RemovedStore,

@@ -12,7 +12,7 @@ from initiator_shim.initiator.chap import ChapCredentials
 from storage_model.errors import UserError, suggest_name
 from storage_model.options.address import format_address
 from target.assembly.config_source import ConfigSource
-from target.cli.commands.serve import parse_array_arguments
+from target.command_line.array_options import parse_array_arguments
 from target.configuration.options import describe_setting, list_volume_settings
 from target.configuration.portals import MAX_PORTAL_GROUPS
 from target.testing.array import IscsiArray

@@ -8,10 +8,10 @@ import pytest
 from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.options.token import JoinToken
-from target.api.commands.witness import WitnessSettings
 from target.catalog.catalog import Catalog, Creation, Host, VolumeEntry
 from target.catalog.settings import VolumeSettings
 from target.catalog.versions import CatalogVersion, Change
+from target.catalog.witness import WitnessSettings
 from target.configuration.site_record import DefaultStore, Setup, SiteRecord, Store, VolumeRecord
 from target.management.setup.exchange import JoinReply
 from target.network.key_pair import KeyPair

@@ -22,7 +22,7 @@ from storage_model.protocol.link_frames import (
     decode_parts,
     encode_parts,
 )
-from target.catalog.rules import MAX_VOLUMES
+from target.configuration.rules import MAX_VOLUMES
 from target.configuration.volumes import MAX_NAME_LENGTH
 from target.scsi.unit.limits import MAXIMUM_TRANSFER_BYTES
 from tests.support.campaigns import examples

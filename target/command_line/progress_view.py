@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from storage_model.options.sizes import format_bytes
 from target.api.progress import Progress, format_time_left
-from target.cli.command import print_error
+from target.command_line.command import print_error
 from target.runtime.output.blocks import Bar, Block, format_plain
 from target.runtime.output.streams import LiveOutput
 

@@ -9,9 +9,9 @@ from contextlib import suppress
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.errors import UserError
 from target.api.commands.pair import PAIR_USAGE, PairUsage, UsageRequest
-from target.cli.client import Runner
-from target.cli.scsi_pairs import ScsiPairs
-from target.cli.scsi_session import call_array
+from target.command_line.client import Runner
+from target.command_line.scsi_pairs import ScsiPairs
+from target.command_line.scsi_session import call_array
 from target.management.pair_control.display import PairUnit, as_json
 from target.management.pair_control.selection import Selection, find_selected
 

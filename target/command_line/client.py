@@ -10,16 +10,14 @@ from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from storage_model.errors import ErrorCode, UserError
-from storage_model.process.locations import SYSTEM_STATE_DIR
 from target.api.client import ApiClient, CannotConnect, decode_result
 from target.api.command import ACCEPT, COMMON_ARGUMENTS, DRY_RUN, IS_CHANGED, CommandSpec, RequestT, ResultT
 from target.api.plan import Consent, Plan
 from target.api.prompt import can_ask, confirm_plan
 from target.api.protocol import JsonObject
-from target.cli.arguments import UsageError
-from target.cli.command import AddArguments, Command, print_error
-from target.cli.confirmation import add_advice, add_confirmations, read_consent
-from target.cli.connection import (
+from target.command_line.command import AddArguments, Command, UsageError, print_error
+from target.command_line.confirmation import add_advice, add_confirmations, read_consent
+from target.command_line.connection import (
     SiteRule,
     add_connection_arguments,
     is_portal,
@@ -27,7 +25,7 @@ from target.cli.connection import (
     select_array,
     select_endpoints,
 )
-from target.cli.progress_view import ProgressView
+from target.command_line.progress_view import ProgressView
 from target.management.pair_control.exit_codes import OK
 from target.runtime.output.blocks import Output
 from target.runtime.output.streams import render
@@ -88,7 +86,7 @@ class ScsiCommand(ConnectedCommand["IscsiSession"]):
         add_connection_arguments(parser, has_chap=True)
 
     async def log_in_and_run(self, args: argparse.Namespace) -> int:
-        from target.cli.scsi_session import open_session  # imported lazily: see that module
+        from target.command_line.scsi_session import open_session  # imported lazily: see that module
 
         array, flag = (args.peer, "--peer") if self.runs_at_peer(args) else (select_array(args), "--array")
         async with open_session(array, flag, args) as session:
@@ -125,7 +123,7 @@ class ApiCommand(ConnectedCommand[ApiClient]):
             return await self.run(api, args)
 
     async def _run_at_url(self, url: str, args: argparse.Namespace) -> int:
-        from target.cli.scsi_session import find_api, open_session  # imported lazily: see that module
+        from target.command_line.scsi_session import find_api, open_session  # imported lazily: see that module
 
         async with open_session(url, "--array", args) as session:
             if self.run_at_portal is not None:
@@ -160,8 +158,12 @@ class Call(Generic[RequestT, ResultT]):
 
     async def run(self, api: ApiClient, args: argparse.Namespace) -> int:
         """Send the prepared request, print its result or the plan of a dry run, and return the exit status."""
+        granted: AbstractAsyncContextManager[None] = nullcontext()
+        if api.state_dir is not None and not self.spec.is_read_only:
+            granted = args.grant_paths(api.state_dir, self.spec.name, args.request)
+
         try:
-            async with self._grant_paths(api, args.request):
+            async with granted:
                 reply = await self._send_confirmed(api, args)
         except asyncio.CancelledError:  # Ctrl-C
             if not self.spec.is_read_only:
@@ -205,16 +207,6 @@ class Call(Generic[RequestT, ResultT]):
     async def _send(self, api: ApiClient, request: JsonObject) -> JsonObject:
         with closing(ProgressView()) as view:  # on standard error, so that standard output has only the result
             return await api.run(self.spec.name, request, view.show)
-
-    def _grant_paths(self, api: ApiClient, request: JsonObject) -> AbstractAsyncContextManager[None]:
-        """Return the context in which the array's service can reach the paths that ``request`` names."""
-        if self.spec.is_read_only or api.state_dir is None:
-            return nullcontext()
-        if api.state_dir.name != SYSTEM_STATE_DIR.name and "file" not in request:
-            return nullcontext()
-        from target.cli.paths.commands import grant_paths  # slow to import
-
-        return grant_paths(api.state_dir, self.spec.name, request)
 
 
 def choosing_command(

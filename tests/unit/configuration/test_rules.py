@@ -18,9 +18,16 @@ from target.catalog.catalog import (
 )
 from target.catalog.groups import Member
 from target.catalog.retention import Retention
-from target.catalog.rules import MAX_ACCESS_RULES, MAX_TOKENS, SiteInventory, check_change, find_conflicts, list_held
 from target.catalog.settings import Mode, VolumeSettings
 from target.catalog.versions import CatalogVersion
+from target.configuration.rules import (
+    MAX_ACCESS_RULES,
+    MAX_TOKENS,
+    SiteInventory,
+    check_change,
+    find_conflicts,
+    list_held,
+)
 
 DB = VolumeEntry(VolumeSettings(0, 512, mode=Mode.ACTIVE_ACTIVE, group="shop"), Creation("1"))
 BASE = Catalog({"db": DB})

@@ -22,7 +22,7 @@ from storage_model.process.locations import (
     is_witness_dir,
 )
 from target.api.client import ApiClient, CannotConnect
-from target.cli.profile import API_SCHEME, FROM_PROFILE, Endpoint, find_profile, load_profile
+from target.command_line.profile import API_SCHEME, FROM_PROFILE, Endpoint, find_profile, load_profile
 
 DEFAULT_ARRAY_URL = "iscsi://127.0.0.1:3260"
 

@@ -16,10 +16,10 @@ from target.api.command import (
 )
 from target.api.plan import DryRunEnded, Plan
 from target.api.prompt import confirm_plan
-from target.cli.client import Runner, print_plan, print_result
-from target.cli.confirmation import read_consent
-from target.cli.progress_view import ProgressView
-from target.cli.scsi_pairs import ScsiPairs
+from target.command_line.client import Runner, print_plan, print_result
+from target.command_line.confirmation import read_consent
+from target.command_line.progress_view import ProgressView
+from target.command_line.scsi_pairs import ScsiPairs
 from target.management.pair_control.access import PairAccess
 from target.management.pair_control.commands import Operator
 from target.management.pair_control.exit_codes import OK

@@ -11,8 +11,15 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
 from storage_model.errors import UserError
-from target.cli.command import SURPLUS_WORD
-from target.cli.syntax import GivenOption, Syntax, describe, is_required_option, is_single_valued, name_argument
+from target.command_line.command import SURPLUS_WORD
+from target.command_line.syntax import (
+    GivenOption,
+    Syntax,
+    describe,
+    is_required_option,
+    is_single_valued,
+    name_argument,
+)
 
 _MAX_SHORT_FLAG_LENGTH = 4
 
@@ -89,7 +96,7 @@ def _check_flags(syntax: Syntax, options: Sequence[GivenOption]) -> None:
 
 def _correct_flag(syntax: Syntax, flag: str) -> str:
     """Return the advice for the unknown option ``flag``, or "" if there is none."""
-    from target.cli.spelling import find_corrections  # imported lazily: a valid command does not need it
+    from target.command_line.spelling import find_corrections  # imported lazily: a valid command does not need it
 
     if replacement := syntax.replaced_options.get(flag):
         return f"use {replacement}"

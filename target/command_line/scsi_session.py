@@ -32,7 +32,7 @@ from target.api.array_report import ArrayReport
 from target.api.client import ApiClient
 from target.api.command import CommandSpec, RequestT, ResultT
 from target.api.protocol import SESSION_HEADER
-from target.cli.connection import (
+from target.command_line.connection import (
     SiteRule,
     explain_not_running,
     find_selected_array,

@@ -6,11 +6,20 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass, field
 
+from storage_model.errors import ErrorCode, UserError
 from target.management.pair_control.exit_codes import UNREACHABLE, USER_ERROR
 
 SURPLUS_WORD = ""
 """The key of ``replaced_options`` for a positional argument too many."""
 AddArguments = Callable[[argparse.ArgumentParser], object]
+
+
+class UsageError(UserError):
+    """Invalid arguments. Some commands report a result in the usual exit status, and so have another for errors."""
+
+    def __init__(self, error: UserError, exit_status: int) -> None:
+        super().__init__(error.problem, fix=error.fix, code=ErrorCode.INVALID_REQUEST)
+        self.exit_status = exit_status
 
 
 @dataclass(frozen=True, slots=True)
