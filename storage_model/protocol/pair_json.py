@@ -120,20 +120,6 @@ def advise_resync(status: PairStatus) -> dict[str, bool]:
     return dict.fromkeys(complete or OTHER_SIDE, True)
 
 
-def format_repair_command(name: str, site: str) -> str:
-    """Return the command line that repairs the mismatches of a replicating pair with the data of ``site``.
-
-    That site first becomes the primary, because a resync from the secondary would discard the writes since the split.
-    """
-    steps = f"swap {name} --to {site}", f"wait {name}", f"split {name}", f"resync {name} --accept data:{name}"
-    return " && ".join(f"pairvol pair {step}" for step in steps)
-
-
-def format_resync_command(name: str, source: str, *, is_incomplete: bool = False) -> str:
-    """Return the command that resyncs ``name`` from the site ``source``, and discards the other site's writes."""
-    return f"pairvol pair resync {name} --from {source}{' --incomplete' if is_incomplete else ''}"
-
-
 def describe_lost_record(evidence: str, peer_name: str) -> str:
     """Return the message for a volume that is not served because its array has no record of an existing pair."""
     return (

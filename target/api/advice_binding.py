@@ -5,29 +5,24 @@ health still gives advice with that ID. A local volume has no epoch, so its advi
 """
 
 import hashlib
-import re
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property
 
 from storage_model.errors import UserError
+from target.api.advice import TAKEOVER, Fix, format_chain
 from target.api.health_report import QUORUM_DISK, Health, VolumeHealth
 
 _ID_DIGITS = 6
-_CONFIRMATION = re.compile(r" --(accept|advice) \S+")
-_DISCARDS_DATA = re.compile(r" --accept '?data:| --overwrite\b|^pairvol volume .* --accept '?(snapshots|host_disk):")
 
 
-def list_commands(health: Health) -> list[str]:
-    """Return the command lines that ``health`` advises, the most urgent first."""
-    return list(dict.fromkeys(fix.command for finding in health.findings for fix in finding.fixes))
+def list_fixes(health: Health) -> list[Fix]:
+    """Return the fixes that ``health`` advises, the most urgent first."""
+    return [fix for finding in health.findings for fix in finding.fixes]
 
 
-def rewrite_commands(health: Health, rewrite: Callable[[str], str]) -> Health:
-    findings = []
-    for finding in health.findings:
-        fixes = tuple(replace(fix, command=rewrite(fix.command)) for fix in finding.fixes)
-        findings.append(replace(finding, fixes=fixes))
+def replace_fixes(health: Health, change: Callable[[Fix], Fix]) -> Health:
+    findings = (replace(finding, fixes=tuple(map(change, finding.fixes))) for finding in health.findings)
     return replace(health, findings=tuple(findings))
 
 
@@ -37,24 +32,22 @@ class Binder:
     def __init__(self, health: Health) -> None:
         self._health = health
 
-    def bind(self, line: str) -> str:
-        """Return the advised ``line``, with its ID if it discards data.
+    def bind(self, fix: Fix) -> Fix:
+        """Return ``fix``, with its ID in the command line if it discards data."""
+        if not any(request.discards_data for request in fix.requests):
+            return fix
+        return replace(fix, command=format_chain(fix.requests, self.identify(fix)))
 
-        In a chain of commands, the first has the ID, because it changes the epoch for the others.
-        """
-        if not _DISCARDS_DATA.search(line):
-            return line
-        first, separator, rest = line.partition(" && ")
-        return f"{first} --advice {self.identify(line)}{separator}{rest}"
+    def identify(self, fix: Fix) -> str:
+        """Return the ID of a ``fix`` that has requests: a digest of those and of the epochs of their pairs."""
+        line = format_chain(replace(request, accepted=()) for request in fix.requests)
+        command = fix.requests[0].command
 
-    def identify(self, line: str) -> str:
-        """Return the ID of the advised ``line``: a digest of its command and of the epochs of its pairs."""
-        line = _CONFIRMATION.sub("", line)
         # Both sites of a partition advise the same takeover, each for itself.
-        site = self._health.sites[0].name if line.startswith("pairvol pair takeover ") else ""
+        site = self._health.sites[0].name if command == TAKEOVER else ""
         # The site that has ordered a removal no longer knows the pair.
-        words = [] if line.startswith("pairvol volume remove ") else line.split()[3:]
-        named = [each for word in words for each in self._volumes.get(word, ())]
+        names = () if command == "volume remove" else fix.operands
+        named = [each for name in names for each in self._volumes.get(name, ())]
 
         # Each claim of a quorum disk changes its epoch, but not the data of its group.
         volumes = [each for each in named if each.kind != QUORUM_DISK] or named
@@ -73,7 +66,8 @@ class Binder:
 
 def check_advice(health: Health, advice_id: str) -> None:
     """Raise UserError unless ``health`` gives the advice with this ID."""
-    if advice_id not in map(Binder(health).identify, list_commands(health)):
+    binder = Binder(health)
+    if not any(fix.requests and binder.identify(fix) == advice_id for fix in list_fixes(health)):
         raise UserError(
             f"--advice {advice_id}: this advice is out of date, or is for another site, so nothing was changed",
             fix="run pairvol health at this site, and follow its present advice",

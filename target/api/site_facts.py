@@ -10,6 +10,7 @@ from enum import StrEnum
 from storage_model.formats import Message
 from storage_model.release import Release
 from storage_model.site_names import name_site
+from target.api.advice import Advice, Fix
 from target.api.commands.schedule import ScheduleStatus
 from target.api.verification import Verification
 
@@ -157,8 +158,8 @@ class VolumeFacts(Message, frozen=True, omit_defaults=True):
     """The reason why the replica, which a resync has made inconsistent, has no resync image."""
     is_resync_held: bool = False
     """True while the automatic resync waits, because the peer has no room for its resync image."""
-    restore_command: str = ""
-    """The command that continues the volume's unfinished restore or, with ``--abort``, ends it."""
+    restore: Advice | None = None
+    """The request that continues the volume's unfinished restore or, with ``--abort``, ends it."""
     can_continue_restore: bool = True
     """False if the snapshot of that restore has become invalid."""
     has_snapshots: bool = False
@@ -234,8 +235,8 @@ class LinkFacts(Message, frozen=True):
     down_reason: str = ""
     pairs_only_here: tuple[str, ...] = ()
     pairs_only_at_peer: tuple[str, ...] = ()
-    rebuild_commands: tuple[str, ...] = ()
-    """The commands that accept a peer that has lost its state, while such a peer tries to connect."""
+    rebuilds: tuple[Advice, ...] = ()
+    """The requests that accept a peer that has lost its state, while such a peer tries to connect."""
     retirement: str = ""
     """A message for the operator if the peer has replaced this array with a new one."""
     is_replacement_awaited: bool = False
@@ -369,8 +370,8 @@ class CatalogProblem(Message, frozen=True):
     text: str
     peer_command: str = ""
     """The command line that resolves the problem at the other site, if retries cannot."""
-    choices: tuple[tuple[str, str], ...] = ()
-    """The condition and the command line of each way to resolve a problem that waits for the operator's decision."""
+    decisions: tuple[Fix, ...] = ()
+    """The ways to resolve a problem that waits for the operator's decision."""
 
 
 class InstallationRule(StrEnum):
@@ -378,7 +379,6 @@ class InstallationRule(StrEnum):
 
     NAME = "name"
     LUN = "lun"
-    WWID = "wwid"
     GROUP_MODE = "group_mode"
     PARTLY_REPLICATED = "partly_replicated"
     SCHEDULE_OVERLAP = "schedule_overlap"

@@ -16,7 +16,8 @@ from storage_model.formats import Message, Unsigned
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.agreement import MAX_GROUP_PAIRS
 from storage_model.pair.record import MAX_PAIRED_BYTES
-from target.api.plan import LossKind, format_accept
+from target.api.advice import Advice, advise
+from target.api.plan import LossKind
 from target.api.site_facts import Conflict, InstallationRule, SiteFacts
 from target.catalog.catalog import BACKUP, SCHEDULE, Catalog, Schedule, name_entry
 from target.catalog.groups import Group, Groups, Member
@@ -82,36 +83,6 @@ def check_change(before: Catalog, site_before: SiteInventory, after: Catalog, si
             raise UserError(conflict.text, fix=conflict.alternative)
 
 
-def find_shared_wwids(one: SiteFacts, other: SiteFacts) -> Iterator[Conflict]:
-    """Yield a conflict for each WWID under which two sites show unrelated volumes.
-
-    Neither site gives up the WWID by itself, because multipath would then move its hosts to the other site's data.
-    """
-    by_wwid = {each.wwid: each for each in other.volumes if each.wwid}
-    for own in one.volumes:
-        if (twin := by_wwid.get(own.wwid)) is None:
-            continue
-        # Skip the two replicas of one pair. During its creation or deletion, one site may lack the pair. That site's
-        # volume is then recognized by its name, which is also the pair's.
-        if (own.pair or twin.pair) and (own.pair or own.name) == (twin.pair or twin.name):
-            continue
-
-        text = (
-            f"{own.name} at {one.name} and {twin.name} at {other.name} are separate volumes with one WWID, so a host"
-            " with paths to both mixes their data"
-        )
-        choices = tuple(
-            (
-                f"If hosts are to continue on the data of {keeper.name}, stop those that use {site.name}, and run at"
-                f" {site.name}",
-                f"pairvol volume set {volume.name} --new-wwid {format_accept(LossKind.HOST_DISK, volume.name)}",
-            )
-            for site, volume, keeper in ((other, twin, one), (one, own, other))
-            if not volume.pair
-        )
-        yield Conflict(InstallationRule.WWID, own.name, text, "", choices)
-
-
 def find_shared_luns(one: SiteFacts, other: SiteFacts) -> Iterator[Conflict]:
     """Yield a conflict for each LUN at which two sites with one target name show different unreplicated volumes."""
     if one.link is None or not one.link.is_target_shared:
@@ -121,7 +92,7 @@ def find_shared_luns(one: SiteFacts, other: SiteFacts) -> Iterator[Conflict]:
     by_lun = {each.lun: each for each in other.volumes if each.wwid and not each.pair}
     for own in (each for each in one.volumes if each.wwid and not each.pair):
         rival = by_lun.get(own.lun)
-        if rival is None or rival.wwid == own.wwid:  # find_shared_wwids reports the latter
+        if rival is None or rival.wwid == own.wwid:  # health reports the latter as a shared WWID
             continue
 
         text = (
@@ -187,9 +158,9 @@ def _hold_both(name: str) -> tuple[str, ...]:
     return name_entry(SCHEDULE, name), name_entry(BACKUP, name)
 
 
-def format_make_local(name: str) -> str:
-    """Return the advice that ends the replication of a volume."""
-    return f"pairvol volume set {name} --local {format_accept(LossKind.REDUNDANCY, name)}"
+def advise_make_local(name: str) -> Advice:
+    """Return the request that ends the replication of a volume."""
+    return advise("volume set", name, local=True).accepting(LossKind.REDUNDANCY, name)
 
 
 def _suggest_removal(site: SiteInventory, member: Member) -> _Choice:
@@ -197,7 +168,7 @@ def _suggest_removal(site: SiteInventory, member: Member) -> _Choice:
     name = member.volume
     if member.mode is not Mode.LOCAL:
         condition = f"To stop replicating {name}, run at {site.peer_name}"
-        return condition, format_make_local(name)
+        return condition, advise_make_local(name).format()
     return _suggest_local_removal(site.name, name)
 
 

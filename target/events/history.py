@@ -49,6 +49,7 @@ RECORDED_LOGGERS = tuple(
 CLOSE_TIMEOUT_SECONDS = 1.0
 """How long a shutdown waits for the last events to be written."""
 _CLOSE_POLL_SECONDS = 0.002
+COMMAND_COMPLETED = "%s by %s: completed"
 _STOPPED = "array stopped"
 _START_FAILED = "array failed to start"
 
@@ -293,6 +294,10 @@ class EventHistory:
 
     def _record_lifecycle(self, level: int, what: str, detail: str) -> None:
         self.record(level, "array", what, f"{what}: {detail}")
+
+
+def is_completed_command(event: Event) -> bool:
+    return event.kind == _make_kind("management", COMMAND_COMPLETED)
 
 
 def _make_kind(category: str, template: str) -> str:

@@ -9,7 +9,7 @@ from storage_model.pair.states import PairRole
 from storage_model.protocol.pair_json import seconds_left
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, WorkBytes, mark_shared_names
 from storage_model.release import Release
-from target.api.advice_binding import Binder, rewrite_commands
+from target.api.advice_binding import Binder, replace_fixes
 from target.api.health_report import QUORUM_DISK, Finding, Health, Kind, Level, SiteSummary, VolumeHealth
 from target.api.progress import format_time_left
 from target.api.site_facts import Service, SiteFacts
@@ -82,7 +82,7 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
         schedules=tuple(summarize_schedules(sites, now)),
         clusters=tuple(cluster for cluster, _ in clusters),
     )
-    return add_headline(rewrite_commands(health, Binder(health).bind))
+    return add_headline(replace_fixes(health, Binder(health).bind))
 
 
 class PeriodicEvaluation:

@@ -31,9 +31,8 @@ def select_volumes(health: Health, selection: Iterable[str]) -> Health:
     hidden = _command_names(health.volumes) - _command_names(volumes)
     for finding in health.findings:
         if selected := tuple(name for name in finding.volumes if name in names):
-            # Omit the fixes for volumes that are not selected. A command has the names in the two words after "pairvol
-            # NOUN VERB".
-            fixes = tuple(fix for fix in finding.fixes if hidden.isdisjoint(fix.command.split()[3:5]))
+            # Omit the fixes for volumes that are not selected.
+            fixes = tuple(fix for fix in finding.fixes if hidden.isdisjoint(fix.operands))
             findings.append(replace(finding, subject=list_names(selected), volumes=selected, fixes=fixes))
         elif not finding.volumes:
             findings.append(finding)

@@ -14,7 +14,8 @@ from collections.abc import AsyncIterator
 
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.errors import PairvolError
-from target.api.health_report import Fix, Health, Kind
+from target.api.advice import Fix
+from target.api.health_report import Health, Kind
 from tests.drills.installation import Shop
 from tests.matrix.advice import has_option
 from tests.matrix.installation import Property

@@ -126,7 +126,7 @@ MUTANTS = [
     Mutant(
         "advice-never-expires",
         "target/api/advice_binding.py",
-        "if not _DISCARDS_DATA.search(line):",
+        "if not any(request.discards_data for request in fix.requests):",
         "if True:",
         "harmless-late-mount/one-site/file/at-once",
         "NO_LOSS: .* which health has advised earlier, discards data",

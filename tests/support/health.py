@@ -4,7 +4,7 @@ import re
 
 from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
-from target.api.advice_binding import list_commands
+from target.api.advice_binding import list_fixes
 from target.api.health_report import Health
 from target.api.site_facts import LinkFacts, Service, SiteFacts, VolumeFacts
 from target.health.cli.view import present_health, present_status
@@ -59,3 +59,8 @@ def format_health(health: Health) -> list[str]:
 def format_status(health: Health) -> list[str]:
     """Return the lines that ``pairvol status`` prints to a pipe."""
     return format_plain(present_status(health))
+
+
+def list_commands(health: Health) -> list[str]:
+    """Return the command lines that ``health`` advises, the most urgent first."""
+    return list(dict.fromkeys(fix.command for fix in list_fixes(health)))

@@ -9,11 +9,10 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from target.api.advice_binding import list_commands
 from target.api.health_report import Health, Kind, Level
 from target.testing.harness.processes import ProcessResult
 from target.testing.harness.waiting import WaitTimeout, wait_until
-from tests.support.health import format_health
+from tests.support.health import format_health, list_commands
 from tests.support.management import manage
 
 _TIMEOUT_SECONDS = 60.0

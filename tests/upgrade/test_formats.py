@@ -25,6 +25,10 @@ STEPS = {
 }
 HANDLED_CHANGES = {
     "link PeerStatusFlag.SUSPECT": "0.3.0 never sends it",
+    "link InstallationRule": "0.3.0 never sends the rule wwid, which each site evaluates for itself",
+    "link LinkFacts.rebuild_commands": "health reads only those of its own site",
+    "link CatalogProblem.choices": "it is ignored; the site that must run these commands shows them",
+    "link VolumeFacts.restore_command": "it is ignored; the site that must run this command shows it",
 }
 """The declarations that no longer accept all data of the previous release, and the reason why that is safe."""
 

@@ -1,6 +1,5 @@
 """The declarations of the ``host`` commands."""
 
-import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from msgspec import field
@@ -8,8 +7,9 @@ from msgspec import field
 from storage_model.errors import UserError
 from storage_model.formats import Message, Request
 from storage_model.nexus import normalise_name
+from target.api.advice import Advice, advise
 from target.api.command import CommandSpec
-from target.api.plan import LossKind, format_accept
+from target.api.plan import LossKind
 from target.catalog.catalog import Account
 
 
@@ -140,10 +140,9 @@ class HostReattachResult(Message, frozen=True):
     absent_site: str | None
 
 
-def format_reattach(host: str, volumes: Iterable[str]) -> str:
-    """Return the command line with which an operator confirms that ``host`` has detached the old disks."""
-    accept = format_accept(LossKind.HOST_DISK, host)
-    return f"pairvol host reattach {shlex.quote(host)} --volume {','.join(volumes)} {accept}"
+def advise_reattach(host: str, volumes: Iterable[str]) -> Advice:
+    """Return the request with which an operator confirms that ``host`` has detached the old disks."""
+    return advise("host reattach", host, volume=",".join(volumes)).accepting(LossKind.HOST_DISK, host)
 
 
 def list_replacement_steps(old_wwids: Mapping[str, str], hosts: Iterable[str]) -> Iterator[str]:
@@ -153,7 +152,7 @@ def list_replacement_steps(old_wwids: Mapping[str, str], hosts: Iterable[str]) -
         yield f"multipath -f {wwid} || [ ! -e /dev/disk/by-id/dm-uuid-mpath-{wwid} ]"  # fails only if the map remains
         paths = f"$(udevadm trigger -nv -y 'sd*[a-z]' -p ID_SERIAL={wwid})"
         yield f"for path in {paths}; do echo 1 >$path/device/delete; done"
-    if commands := [format_reattach(host, old_wwids) for host in hosts]:
+    if commands := [advise_reattach(host, old_wwids).format() for host in hosts]:
         yield "# Once the WWIDs have changed, confirm that for each host, at the array:"
         yield from commands
 

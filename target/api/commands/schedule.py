@@ -7,6 +7,7 @@ from enum import StrEnum
 
 from storage_model.formats import Message, Request
 from storage_model.options.sizes import format_bytes
+from target.api.advice import Advice, advise
 from target.api.command import CommandSpec
 from target.api.progress import format_time_left
 from target.catalog.periods import format_timing
@@ -39,8 +40,8 @@ class NewerPoint(Message, frozen=True):
         return f"vault {self.vault} may have newer data than {site}, in recovery point {self.point} from {self.site}"
 
     @property
-    def restore_command(self) -> str:
-        return f"pairvol backup restore {self.name} {self.point}"
+    def restore(self) -> Advice:
+        return advise("backup restore", self.name, self.point)
 
 
 class Promotion(Message, frozen=True):

@@ -276,7 +276,7 @@ class Restores:
             if isinstance(other := self.find(name), SnapshotSource) and not set(other.volumes) <= set(volumes):
                 raise UserError(
                     f"volume {name} is being restored to {other.label}, together with other volumes",
-                    fix=f"restore all of them, or first complete that with pairvol {other.command}",
+                    fix=f"restore all of them, or first complete that with {other.request.format()}",
                 )
 
     def check(self, source: RestoreSource) -> None:
@@ -286,7 +286,7 @@ class Restores:
             if isinstance(other := self.find(name), SnapshotSource) and other.key != source.key:
                 raise UserError(
                     f"volume {name} is being restored to {other.label}",
-                    fix=f"first complete that with pairvol {other.command}",
+                    fix=f"first complete that with {other.request.format()}",
                 )
         self._volumes.check_no_operation(source.volumes)
         for name in source.volumes:

@@ -13,6 +13,7 @@ from typing import TypeAlias
 
 from storage_model.errors import UserError
 from storage_model.snapshot import PointRestore, SnapshotRecord, SnapshotState
+from target.api.advice import Advice, advise
 from target.array.volumes import ServedVolumes
 from target.snapshots.rollback import SnapshotRollback
 
@@ -40,14 +41,14 @@ class RestoreProgress:
 class RestoreSubject(ABC):
     """A restore of ``volumes``, as far as this site knows it without the data of its source.
 
-    ``key`` identifies the restore, ``label`` names its source, and ``command`` starts or continues it.
+    ``key`` identifies the restore, ``label`` names its source, and ``request`` starts or continues it.
     """
 
-    def __init__(self, key: Hashable, volumes: Sequence[str], label: str, command: str) -> None:
+    def __init__(self, key: Hashable, volumes: Sequence[str], label: str, request: Advice) -> None:
         self.key = key
         self.volumes = volumes
         self.label = label
-        self.command = command
+        self.request = request
 
     @property
     def can_continue(self) -> bool:
@@ -102,8 +103,8 @@ class SnapshotSource(RestoreSource):
     def __init__(self, volumes: ServedVolumes, records: Sequence[SnapshotRecord]) -> None:
         first = records[0]
         label = f"snapshot {first.name} of {first.scope}"
-        command = f"snapshot restore {first.scope} {first.name}"
-        super().__init__(first.number, [each.volume for each in records], label, command)
+        request = advise("snapshot restore", first.scope, first.name)
+        super().__init__(first.number, [each.volume for each in records], label, request)
         self.records = records
         self._number = first.number
         self._snapshots = volumes.snapshots
@@ -160,7 +161,7 @@ class SnapshotSource(RestoreSource):
     def report_failure(self, cause: UserError) -> UserError:
         failure = UserError(
             f"{self.label}: the restore failed: {cause.problem}; the volumes stay not ready",
-            fix=cause.fix or f"fix the cause, and run pairvol {self.command}",
+            fix=cause.fix or f"fix the cause, and run {self.request.format()}",
         )
         log.error("%s", failure)
         return failure
@@ -181,7 +182,7 @@ class UnfinishedPoint(RestoreSubject):
 
     def __init__(self, volumes: ServedVolumes, record: PointRestore, names: Sequence[str]) -> None:
         label = f"recovery point {record.point} of {record.scope}"
-        super().__init__(record.id, names, label, f"backup restore {record.scope} {record.point}")
+        super().__init__(record.id, names, label, advise("backup restore", record.scope, record.point))
         self.record = record
         self._volumes = volumes
         self._stored = volumes.point_restores
@@ -195,7 +196,7 @@ class UnfinishedPoint(RestoreSubject):
         """The intent of the command retries the restore, and logs each new cause."""
         return UserError(
             f"{self.label}: the restore is interrupted, and is retried: {cause.problem}; the volumes stay not ready",
-            fix=cause.fix or f"if a disk has failed, run pairvol {self.command} [--directory DIR]",
+            fix=cause.fix or f"if a disk has failed, run {self.request.format()} [--directory DIR]",
         )
 
     def list_wwids(self) -> Mapping[str, str]:

@@ -168,7 +168,7 @@ class PointSource(UnfinishedPoint, RemoteSource):
         except UnexpectedData:
             raise UserError(
                 "a volume was replaced or written since the restore was interrupted",
-                fix=f"to overwrite it, run pairvol {self.command}",
+                fix=f"to overwrite it, run {self.request.format()}",
             ) from None
 
         # The markers may disappear only when all other data of all volumes is durable.

@@ -14,10 +14,12 @@ from storage_model.nexus import shorten_name
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
-from target.api.health_report import ClusterHealth, Finding, Fix, Kind, Level, NodeHealth
+from target.api.advice import Fix, advise
+from target.api.health_report import ClusterHealth, Finding, Kind, Level, NodeHealth
 from target.api.site_facts import DiskState, QuorumHost, Service, WriteState
 from target.health.findings.service import suggest_takeover
 from target.health.findings.volume_view import VolumeView
+from target.management.pair_control.group_advice import advise_for_pair
 
 _CLEAR_REGISTRATIONS = Fix(
     "At one of its hosts",
@@ -286,7 +288,7 @@ def _check_ownerless(cluster: _Cluster) -> Iterator[_Obstacle]:
     """Yield the reasons why no node can win a quorum disk without an owner: it is not armed, or a vote is missing."""
     disk = cluster.disk
     if cluster.status.state is PairState.PAIR and disk.is_replicating and not disk.volume.should_arm:
-        fix = Fix("To arm it", f"pairvol pair split {cluster.status.selector}")
+        fix = Fix.of("To arm it", advise_for_pair("pair split", cluster.status))
         yield _Obstacle(f"{disk.volume.name} has no owner, and is not armed", fixes=(fix,))
 
     # The primary accepts writes, so no other finding advises the takeover, which changes only the owner.
@@ -306,7 +308,7 @@ def _check_member(view: VolumeView, status: PairStatus, disk: PairStatus) -> Ite
     name = view.volume.name
     if status.is_won_by_claim:
         # Commands refuse this, but a group from 0.2.0 can have it.
-        fix = Fix("To give it its own group", f"pairvol volume set {name} --group NEW_GROUP")
+        fix = Fix.of("To give it its own group", advise("volume set", name, group="NEW_GROUP"))
         detail = "the group's volumes follow the winner of neither"
         yield _Obstacle(f"{name} is a second quorum disk", detail, (fix,), Kind.GROUP_DIVIDED)
     elif view.has(StatusFlag.S_VOL_WRITABLE) and status.role is disk.role:
@@ -315,7 +317,7 @@ def _check_member(view: VolumeView, status: PairStatus, disk: PairStatus) -> Ite
         yield _Obstacle(f"{name} is split and writable at {site}", detail, site=site)
     elif view.is_replicating and status.role is not disk.role:
         site = disk.site_of("p")
-        fix = Fix("To move it", f"pairvol pair swap {status.pair_name} --single --to {disk.argument_of('p')}")
+        fix = Fix.of("To move it", advise("pair swap", status.pair_name, single=True, to=disk.argument_of("p")))
         yield _Obstacle(f"the primary of {name} is not at {site}", fixes=(fix,), kind=Kind.GROUP_DIVIDED, site=site)
 
 

@@ -3,7 +3,8 @@
 from collections.abc import Collection, Iterator, Sequence
 from fnmatch import fnmatchcase
 
-from target.api.health_report import Finding, Fix, Kind
+from target.api.advice import Fix
+from target.api.health_report import Finding, Kind
 from target.api.site_facts import AccessFacts, Service, SiteFacts, VolumeFacts, WriteState
 from target.health.findings.volume_view import VolumeView
 from target.health.write_watch import SLOW_WRITE_SECONDS

@@ -9,18 +9,24 @@ from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_json import (
     INCONSISTENT_SIDES,
     advise_resync,
-    format_repair_command,
     sides_needing_force,
 )
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
-from target.api.health_report import Finding, Fix, Kind
+from target.api.advice import RESYNC, Advice, Fix, advise
+from target.api.health_report import Finding, Kind
 from target.api.site_facts import CauseKind, DiskState, Service, VolumeVerb
 from target.api.verification import Outcome
 from target.catalog.settings import Mode
 from target.health.findings.service import list_stalled_sites, suggest_replacement
 from target.health.findings.snapshots import check_resync_image
 from target.health.findings.volume_view import VolumeView
-from target.management.pair_control.group_advice import awaits_choice, format_recreation, list_resync_choices
+from target.management.pair_control.group_advice import (
+    advise_for_pair,
+    advise_recreation,
+    advise_repair,
+    awaits_choice,
+    list_resync_choices,
+)
 
 _MAX_SHOWN_EXTENTS = 8
 
@@ -40,7 +46,7 @@ def check_pair(view: VolumeView) -> Iterator[Finding]:
         return
 
     # If the peer has lost its state or has replaced this array, check_link gives the advice for the whole site.
-    if not (view.link.rebuild_commands or view.link.retirement):
+    if not (view.link.rebuilds or view.link.retirement):
         damage = [*_check_split_brain(view, status), *_check_damage(view, status), *_check_held_resync(view, status)]
         is_restoring = CauseKind.RESTORE in (view.volume.cause_kind, view.remote and view.remote.cause_kind)
         if damage:
@@ -79,7 +85,7 @@ def _check_settings(view: VolumeView) -> Iterator[Finding]:
 
         smaller_site = view.site if sizes[0] < sizes[1] else view.peer
         condition = f"To complete the growth, once {smaller_site} has the space"
-        fix = Fix(condition, f"pairvol volume grow {volume.name} {format_exact_size(max(sizes))}")
+        fix = Fix.of(condition, advise("volume grow", volume.name, format_exact_size(max(sizes))))
         if not volume.is_managed:
             fix = Fix(f"{condition}, raise the size in its configuration file, and run there", "pairvol config reload")
 
@@ -93,35 +99,36 @@ def _check_settings(view: VolumeView) -> Iterator[Finding]:
 def _check_unfinished(view: VolumeView) -> Iterator[Finding]:
     if verb := view.volume.unfinished_command or (view.remote and view.remote.unfinished_command):
         name = view.volume.name
-        fixes = [Fix("If that lasts, repeat it, or run", f"pairvol volume remove {name}")]
+        fixes = [Fix.of("If that lasts, repeat it, or run", advise("volume remove", name))]
         if verb is VolumeVerb.SET:  # the volume is in use, and has lost its mode and its group with its pair
-            modes = Mode.ACTIVE_ACTIVE, Mode.ACTIVE_PASSIVE
-            fixes = [Fix(f"To make it {mode}", f"pairvol volume set {name} {mode.option}") for mode in modes]
+            fixes = [
+                Fix.of(f"To make it {Mode.ACTIVE_ACTIVE}", advise("volume set", name, active_active=True)),
+                Fix.of(f"To make it {Mode.ACTIVE_PASSIVE}", advise("volume set", name, active_passive=True)),
+            ]
         yield view.report(Kind.NOT_CREATED, f"hidden from hosts: pairvol volume {verb} has not finished", "", *fixes)
 
 
 def _check_unpaired(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
     """Yield the finding for a configured pair in SMPL: this site has lost its record, or it was never created."""
+    create = advise("cci paircreate -d" if status.is_name_shared else "cci paircreate", status.pair_name)
     if view.has(StatusFlag.QUARANTINED):
         text = f"{view.site} has no record of the pair, but it was created before"
         fix = Fix(f"For the command that rebuilds it, run at {view.peer}", "pairvol health")
         if view.has(StatusFlag.LINK_UP):
-            fix = Fix(
-                f"If the pair was deleted at {view.peer}, run there", f"pairvol cci paircreate {status.cci_selector}"
-            )
+            fix = Fix.of(f"If the pair was deleted at {view.peer}, run there", create)
         yield view.report(Kind.ROLLED_BACK, text, "", fix, site=view.site)
         return
 
     text = "not replicated: the pair has not been created"
     if view.has(StatusFlag.LINK_UP) and not view.volume.mismatch:
-        fix = Fix("At the site that has the data", f"pairvol cci paircreate {status.cci_selector}")
+        fix = Fix.of("At the site that has the data", create)
 
         # If the disk has failed at exactly one site, the advice names the other as the source.
         has_failed_here = view.volume.disk is DiskState.FAILED
         if view.remote is not None and has_failed_here != (view.remote.disk is DiskState.FAILED):
             failed, source = (view.site, view.peer) if has_failed_here else (view.peer, view.site)
             condition = f"To keep the data of {source}, and lose all writes that only {failed} has, run at {source}"
-            fix = Fix(condition, f"pairvol cci paircreate {status.cci_selector} --overwrite")
+            fix = Fix.of(condition, create.with_options(overwrite=True))
         yield view.report(Kind.NOT_CREATED, text, "if pairvol volume add was interrupted, repeat it", fix)
     else:
         yield view.report(Kind.NOT_CREATED, text)
@@ -143,7 +150,7 @@ def suggest_resync(view: VolumeView, condition: str = "", source: str = "", loss
         if source in ("", choice.site):
             warning = f" and lose {loss}" if loss else ""
             warning += "" if choice.tear is None else f", although {choice.tear.text}"
-            fixes.append(Fix(f"{start} keep the data of {choice.site}{warning}", choice.command))
+            fixes.append(Fix.of(f"{start} keep the data of {choice.site}{warning}", *choice.requests))
     return tuple(fixes)
 
 
@@ -161,7 +168,7 @@ def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding
             is_blocked = view.link.pairs_only_here or view.link.pairs_only_at_peer  # the new pair could not connect
             cause = "Once both sites have the same pairs" if is_blocked else "Because both sites have taken over"
         condition = f"{cause}, stop the hosts, which lose their reservations, and run at the site whose data you keep"
-        fixes += (Fix(condition, format_recreation(name)),)
+        fixes += (Fix.of(condition, *advise_recreation(name)),)
 
     detail = "stop the hosts, then choose the data to keep: the other site's writes are discarded"
     if not view.has(StatusFlag.QUORUM):
@@ -183,7 +190,7 @@ def _check_half_copies(view: VolumeView) -> Iterator[Finding]:
             text = f"inconsistent: the data at {site} is from a copy that never finished"
             detail = "it gets no snapshot or backup; for better data, see recovery.md#site-loss-during-a-resync"
             condition = f"If no better copy exists, and you have checked the data, at {site}"
-            fixes = () if view.is_split_brain else (Fix(condition, f"pairvol volume accept {volume.name}"),)
+            fixes = () if view.is_split_brain else (Fix.of(condition, advise("volume accept", volume.name)),)
             yield view.report(Kind.INCONSISTENT, text, detail, *fixes, site=site)
 
 
@@ -262,7 +269,7 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
 
 def _report_split(view: VolumeView, status: PairStatus) -> Finding:
     loss = f" and discard all writes at {status.site_of('s')}" if view.has(StatusFlag.S_VOL_WRITABLE) else ""
-    resume = Fix(f"To resume{loss}", f"pairvol pair resync {_name_split(view, status)}")
+    resume = Fix.of(f"To resume{loss}", _advise_end_of_split(view, status))
     fixes = () if _is_group_waiting(view) else (resume,)
     return view.report(Kind.SPLIT, "split: writes are not replicated", "", *fixes)
 
@@ -303,12 +310,14 @@ def _suggest_manual_resync(view: VolumeView, source: str) -> tuple[Fix, ...]:
     return suggest_resync(view, "If it stays suspended (the resync normally starts by itself)", source)
 
 
-def _name_split(view: VolumeView, status: PairStatus) -> str:
-    """Return the name by which to resync a split pair. A group that was split as a whole resumes as a whole."""
+def _advise_end_of_split(view: VolumeView, status: PairStatus) -> Advice:
+    """Return the resync of a split pair. A group that was split as a whole resumes as a whole."""
     split = status.role, PairState.PSUS, status.flags & StatusFlag.S_VOL_WRITABLE
     others = [each for each in view.group if each.pair_name != status.pair_name and not each.is_armed_mirror]
     is_whole = all((each.role, each.state, each.flags & StatusFlag.S_VOL_WRITABLE) == split for each in others)
-    return status.group_name if status.is_active_active or (others and is_whole) else status.selector
+    if status.is_active_active or (others and is_whole):
+        return advise(RESYNC, status.group_name)
+    return advise_for_pair(RESYNC, status)
 
 
 def _check_blocks(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
@@ -327,14 +336,14 @@ def _check_blocks(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
         yield view.report(Kind.MISMATCH, text, detail, *fixes)
 
     if (last := view.volume.verification.last) is not None and last.outcome is Outcome.FAILED:
-        fix = Fix("After fixing the cause", f"pairvol volume verify {view.volume.name}")
+        fix = Fix.of("After fixing the cause", advise("volume verify", view.volume.name))
         yield view.report(Kind.VERIFY_FAILED, "the last verify has failed", last.problem, fix)
 
 
 def _suggest_repair(status: PairStatus) -> Iterator[Fix]:
     for side in advise_resync(status):
-        command = format_repair_command(status.group_name, status.argument_of(side))
-        yield Fix(f"To keep the data of {status.site_of(side)}", command)
+        repair = advise_repair(status.group_name, status.argument_of(side))
+        yield Fix.of(f"To keep the data of {status.site_of(side)}", *repair)
 
 
 def _format_extents(extents: Extents) -> str:

@@ -8,9 +8,10 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from storage_model.errors import list_names
+from target.api.advice import Fix, advise
 from target.api.commands.schedule import ScheduleKind, ScheduleStatus
-from target.api.health_report import Finding, Fix, Kind, ScheduleSummary, suggest_backup_repair
-from target.api.plan import LossKind, format_accept
+from target.api.health_report import Finding, Kind, ScheduleSummary, suggest_backup_repair
+from target.api.plan import LossKind
 from target.api.site_facts import AbandonedRestore, DamagedBackup, SiteFacts, VaultFacts
 from target.catalog.periods import format_age, format_interval
 
@@ -80,13 +81,13 @@ def _check_vault(site: str, vault: VaultFacts) -> Iterator[Finding]:
         condition = f"If it stays damaged, and you do not need its other data, run at {site}"
         deletions = []
         if damage.points:
-            deletions.append(Fix(condition, f"pairvol backup delete {damage.name} {damage.points[-1]}"))
+            deletions.append(Fix.of(condition, advise("backup delete", damage.name, damage.points[-1])))
         yield replace(finding, site=site, fixes=(*finding.fixes, *deletions))
 
     for name in vault.unreadable_policies:
         text = f"{site} cannot read the record of its holds"
         detail = "none of its recovery points expires, and each transfer reads the record again"
-        fix = Fix("To replace it with one that holds all existing points", f"pairvol backup hold {name} latest")
+        fix = Fix.of("To replace it with one that holds all existing points", advise("backup hold", name, "latest"))
         yield Finding(Kind.BACKUP_DAMAGED, name, text, detail, site=site, fixes=(fix,))
 
     for restore in vault.abandoned_restores:
@@ -95,9 +96,9 @@ def _check_vault(site: str, vault: VaultFacts) -> Iterator[Finding]:
 
 def _report_abandoned(vault: str, restore: AbandonedRestore) -> Finding:
     text = f"{vault} holds recovery point {restore.point} for a restore at {restore.site}, which has not continued"
-    accepts = " ".join(format_accept(kind, restore.name) for kind in (LossKind.SNAPSHOTS, LossKind.DATA))
-    command = f"pairvol backup release {restore.name} {restore.point} {accepts}"
-    fix = Fix(f"If that restore has ended or was given up, run at {vault}", command)
+    release = advise("backup release", restore.name, restore.point)
+    release = release.accepting(LossKind.SNAPSHOTS, restore.name).accepting(LossKind.DATA, restore.name)
+    fix = Fix.of(f"If that restore has ended or was given up, run at {vault}", release)
     return Finding(Kind.RESTORE_UNFINISHED, restore.name, text, site=vault, since=restore.since, fixes=(fix,))
 
 
@@ -109,7 +110,7 @@ def _report_damage(vault: str, damage: DamagedBackup) -> Finding:
     if earlier := len(damage.points) - 1:
         text += f", and so {'is one earlier point' if earlier == 1 else f'are {earlier} earlier points'}"
     repairs = [suggest_backup_repair(name, damage.source_site)] if damage.is_repairable else []
-    fixes = (*repairs, Fix("To find all damaged points and blocks", f"pairvol backup verify {name}"))
+    fixes = (*repairs, Fix.of("To find all damaged points and blocks", advise("backup verify", name)))
     return Finding(Kind.BACKUP_DAMAGED, name, text, damage.problem, fixes=fixes)
 
 
@@ -119,8 +120,8 @@ def check_missing_backups(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
         for volume in site.volumes:
             if name := volume.missing_backup:
                 fixes = (
-                    Fix(f"If another machine is a vault, run at {site.name}", f"pairvol backup add {name} TOKEN"),
-                    Fix(f"If {name} needs no backup, run at {site.name}", f"pairvol backup remove {name}"),
+                    Fix.of(f"If another machine is a vault, run at {site.name}", advise("backup add", name, "TOKEN")),
+                    Fix.of(f"If {name} needs no backup, run at {site.name}", advise("backup remove", name)),
                 )
                 text = "recovered from a vault, and not backed up"
                 yield Finding(
@@ -139,11 +140,11 @@ def check_unfinished_points(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
             if unfinished.is_hidden:
                 kind = Kind.RESTORE_UNFINISHED
                 text = f"hidden from hosts until the restore of {unfinished.point} can continue"
-                fix = Fix(f"To give it up, run at {site.name}", f"pairvol volume remove {name} --erase")
+                fix = Fix.of(f"To give it up, run at {site.name}", advise("volume remove", name, erase=True))
             else:
                 kind = Kind.NOT_FLATTENED
                 text = f"still depends on {unfinished.point}"
-                fix = Fix(f"To end that, run at {site.name}", f"pairvol volume flatten {name}")
+                fix = Fix.of(f"To end that, run at {site.name}", advise("volume flatten", name))
             yield Finding(kind, name, text, unfinished.problem, site=site.name, volumes=(name,), fixes=(fix,))
 
 
@@ -171,7 +172,7 @@ def _report_failure(site: str, status: ScheduleStatus) -> Finding:
     fixes: list[Fix] = []
     if status.kind is ScheduleKind.BACKUP and status.is_active:
         text = f"the backup from {site} to {status.vault} fails"
-        fixes.append(Fix("To retry now", f"pairvol backup run {status.name}"))
+        fixes.append(Fix.of("To retry now", advise("backup run", status.name)))
     elif status.kind is ScheduleKind.BACKUP:
         text = f"{site} could not continue the backups after a failover"
     return Finding(Kind.SCHEDULE_FAILED, status.name, text, status.problem, site=site, fixes=tuple(fixes))
@@ -185,29 +186,29 @@ def _report_newer(site: str, status: ScheduleStatus, *, is_diverged: bool) -> Fi
     """
     newer = status.newer
     assert newer is not None
-    release = f"pairvol backup release {newer.name_at_vault} {newer.point}"
-    release += f" {format_accept(LossKind.SNAPSHOTS, newer.name_at_vault)}"
+    release = advise("backup release", newer.name_at_vault, newer.point)
+    release = release.accepting(LossKind.SNAPSHOTS, newer.name_at_vault)
 
     if status.kind is ScheduleKind.VAULT:
         text = f"the points after {newer.point} do not continue its history"
         detail = f"{site} holds that point; see pairvol health at its source"
-        fixes = [Fix(f"If the later data is the one to keep, run at {site}", release)]
+        fixes = [Fix.of(f"If the later data is the one to keep, run at {site}", release)]
         return Finding(Kind.BACKUP_NEWER, status.name, text, detail, site=site, fixes=tuple(fixes))
 
     if is_diverged or not status.is_active:  # a restore would also revert the other site, whose data is newer still
         detail = "this matters only if the other site is lost, because a resync from there brings the newest data"
         return Finding(Kind.BACKUP_NEWER, status.name, newer.describe(site), detail, site=site)
 
-    restore = f"{newer.restore_command} {format_accept(LossKind.DATA, newer.name)}"
+    restore = newer.restore.accepting(LossKind.DATA, newer.name)
     condition = f"If {site} lacks data that the point has, and you give up all writes after that point, run at {site}"
-    fixes = [Fix(condition, restore)]
+    fixes = [Fix.of(condition, restore)]
 
     keep = f"If the data at {site} is the one to keep"
     if newer.is_held:
-        fixes.append(Fix(f"{keep}, run at {newer.vault}", release))
+        fixes.append(Fix.of(f"{keep}, run at {newer.vault}", release))
     else:
-        fixes.append(Fix(f"{keep}, first back it up", f"pairvol backup run {status.name}"))
-        fixes.append(Fix(f"{keep}, then run at {newer.vault}", release))
+        fixes.append(Fix.of(f"{keep}, first back it up", advise("backup run", status.name)))
+        fixes.append(Fix.of(f"{keep}, then run at {newer.vault}", release))
     return Finding(Kind.BACKUP_NEWER, status.name, newer.describe(site), site=site, fixes=tuple(fixes))
 
 
@@ -220,12 +221,12 @@ def _report_promotion(site: str, status: ScheduleStatus) -> Finding:
 
     text = f"its backup was promoted, and vault {vault} serves {list_names(promotion.volumes)} too"
     condition = f"If the data at {vault} is the one to keep, stop the hosts of {site}, and run at {site}"
-    fix = Fix(condition, f"pairvol backup remove {name} {format_accept(LossKind.REDUNDANCY, name)}")
+    fix = Fix.of(condition, advise("backup remove", name).accepting(LossKind.REDUNDANCY, name))
 
     if status.kind is ScheduleKind.VAULT:
         text = f"its backup was promoted at {vault}, but {promotion.site or 'its source'} has sent a point since"
         condition = f"If the data at {vault} is the one to keep, and the old sites are off, run at {vault}"
-        fix = Fix(condition, f"pairvol backup remove {name} --received")
+        fix = Fix.of(condition, advise("backup remove", name, received=True))
 
     detail = "the writes at the two places cannot be merged, so choose one (see losing-both-sites.md)"
     return Finding(Kind.BACKUP_PROMOTED, name, text, detail, site=site, fixes=(fix,))
@@ -234,8 +235,8 @@ def _report_promotion(site: str, status: ScheduleStatus) -> Finding:
 def _report_eviction(site: str, status: ScheduleStatus) -> Finding:
     text = f"{site} has deleted scheduled snapshots early, because space ran out"
     detail = f"the last was {status.evicted}; add space to keep {status.keep}"
-    command = f"pairvol snapshot schedule {status.name} --keep {max(1, status.count - 1)}"
-    fix = Fix("To keep only as many as fit", command)
+    request = advise("snapshot schedule", status.name, keep=str(max(1, status.count - 1)))
+    fix = Fix.of("To keep only as many as fit", request)
     return Finding(Kind.SNAPSHOT_EVICTED, status.name, text, detail, site=site, fixes=(fix,))
 
 
@@ -247,11 +248,10 @@ def _report_overdue(site: str, status: ScheduleStatus, now: float) -> Finding:
         detail += "; see pairvol health at its source"
         if status.announced_seconds > status.every_seconds:
             interval = format_interval(status.announced_seconds)
-            accept = format_accept(LossKind.REDUNDANCY, status.name)
-            command = f"pairvol backup expect {status.name} --every {interval} {accept}"
-            fixes.append(Fix(f"If you have raised its interval to {interval}, run at {site}", command))
-        command = f"pairvol backup remove {status.name} --received"
-        fixes.append(Fix(f"If the backups from its source have ended, run at {site}", command))
+            request = advise("backup expect", status.name, every=interval).accepting(LossKind.REDUNDANCY, status.name)
+            fixes.append(Fix.of(f"If you have raised its interval to {interval}, run at {site}", request))
+        request = advise("backup remove", status.name, received=True)
+        fixes.append(Fix.of(f"If the backups from its source have ended, run at {site}", request))
     elif not status.is_active:
         detail += "; the schedule runs only at a primary site that serves hosts"
     elif status.total_bytes is not None:

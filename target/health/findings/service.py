@@ -1,6 +1,5 @@
 """The findings on the service that hosts get from a volume, and on its disks."""
 
-import shlex
 from collections.abc import Iterator
 
 from storage_model.errors import MAX_LISTED_NAMES, list_names
@@ -8,10 +7,11 @@ from storage_model.nexus import shorten_name
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_json import sides_needing_force
 from storage_model.protocol.pair_status import HostService, ImageState, PairStatus, StatusFlag
-from target.api.commands.hosts import format_reattach
+from target.api.advice import TAKEOVER, Fix, advise
+from target.api.commands.hosts import advise_reattach
 from target.api.commands.schedule import ScheduleKind
-from target.api.health_report import DELETED_FILE_FIX, Finding, Fix, Kind, Level
-from target.api.plan import Consent, Loss, LossKind, Plan, format_accept
+from target.api.health_report import DELETED_FILE_FIX, Finding, Kind, Level
+from target.api.plan import Loss, LossKind
 from target.api.site_facts import CauseKind, DiskState, Service, VolumeFacts
 from target.health.findings.volume_view import VolumeView
 from target.management.pair_control.group_advice import find_resync_tear
@@ -90,19 +90,22 @@ def _suggest_store_recovery(view: VolumeView, site: str, volume: VolumeFacts) ->
     """Yield the commands that bring an offline volume online without a backup."""
     yield Fix(f"After fixing the cause, at {site}", "pairvol config reload")
 
-    accept = f"pairvol volume accept {volume.name}"
-    accept += f" {format_accept(LossKind.SNAPSHOTS, volume.name)}" if volume.has_snapshots else ""
+    accept = advise("volume accept", volume.name)
+    if volume.has_snapshots:
+        accept = accept.accepting(LossKind.SNAPSHOTS, volume.name)
+
     if volume.cause_kind is CauseKind.SIDE_FILES:
-        yield Fix(f"If the side files are lost, and with them the snapshots, at {site}", accept)
+        yield Fix.of(f"If the side files are lost, and with them the snapshots, at {site}", accept)
     elif volume.pair and volume.cause_kind is not CauseKind.GROUP:
         yield from suggest_replacement(view, site)
     elif volume.cause_kind is CauseKind.FOREIGN_STORE:
-        accept += f" {format_accept(LossKind.HOST_DISK, volume.name)}"
-        accept += f" {format_accept(LossKind.DATA, volume.name)}" if _is_backed_up(view, volume) else ""
-        yield Fix(f"To serve that disk's data instead, with a new WWID and no snapshots, at {site}", accept)
+        accept = accept.accepting(LossKind.HOST_DISK, volume.name)
+        if _is_backed_up(view, volume):
+            accept = accept.accepting(LossKind.DATA, volume.name)
+        yield Fix.of(f"To serve that disk's data instead, with a new WWID and no snapshots, at {site}", accept)
 
     if volume.is_managed and volume.cause_kind in (CauseKind.OTHER, CauseKind.FOREIGN_STORE):
-        yield Fix(f"If the store has a new path, at {site}", f"pairvol volume move {volume.name} --file PATH")
+        yield Fix.of(f"If the store has a new path, at {site}", advise("volume move", volume.name, file="PATH"))
 
 
 def _suggest_restore(view: VolumeView, site: str, volume: VolumeFacts) -> Iterator[Fix]:
@@ -115,13 +118,13 @@ def _suggest_restore(view: VolumeView, site: str, volume: VolumeFacts) -> Iterat
 
     name = volume.pair or volume.name
     condition = "If both replicas are lost" if volume.pair else "If the disk is lost"
-    command = f"pairvol backup restore {name} latest {format_accept(LossKind.DATA, name)}"
+    restore = advise("backup restore", name, "latest").accepting(LossKind.DATA, name)
     if volume.pair:  # the restore takes over
-        command += f" {format_accept(LossKind.DATA, view.peer if site == view.site else view.site)}"
+        restore = restore.accepting(LossKind.DATA, view.peer if site == view.site else view.site)
     if volume.has_snapshots:
         condition += ", with the snapshots"
-        command += f" {format_accept(LossKind.SNAPSHOTS, name)}"
-    yield Fix(f"{condition}, to restore the newest recovery point to a new store, at {site}", command)
+        restore = restore.accepting(LossKind.SNAPSHOTS, name)
+    yield Fix.of(f"{condition}, to restore the newest recovery point to a new store, at {site}", restore)
 
 
 def _is_backed_up(view: VolumeView, volume: VolumeFacts) -> bool:
@@ -130,15 +133,16 @@ def _is_backed_up(view: VolumeView, volume: VolumeFacts) -> bool:
 
 
 def _suggest_end_of_restore(view: VolumeView, site: str, volume: VolumeFacts) -> Iterator[Fix]:
-    if not (command := volume.restore_command):
+    if (restore := volume.restore) is None:
         yield Fix("To see the state of the snapshot", "pairvol snapshot list")
         return
     if volume.can_continue_restore:
-        yield Fix(f"To wait for it or, after fixing an error, to continue it, at {site}", command)
+        yield Fix.of(f"To wait for it or, after fixing an error, to continue it, at {site}", restore)
     if volume.disk is not DiskState.STALLED:  # an abort waits for the disk
         connected = f", once {view.peer} is connected" if volume.pair and not view.link.is_up else ""
-        accept = format_accept(LossKind.DATA, command.split()[3])  # the volume or group
-        yield Fix(f"If it cannot finish, to abort it{connected}, at {site}", f"{command} --abort {accept}")
+        name = restore.operands[0]  # the volume or group
+        abort = restore.with_options(abort=True).accepting(LossKind.DATA, name)
+        yield Fix.of(f"If it cannot finish, to abort it{connected}, at {site}", abort)
 
 
 def _is_known_bad(status: PairStatus) -> bool:
@@ -182,8 +186,8 @@ def suggest_takeover(view: VolumeView, owner: str, premise: str = "") -> tuple[F
         return (takeover,)
 
     condition = f"{takeover.condition}, and {premise}" if premise else takeover.condition
-    command = f"{takeover.command} --owner {shlex.quote(owner)}"
-    return (Fix(f"{condition}, to continue on {shorten_name(owner)}", command),)
+    request = takeover.requests[0].with_options(owner=owner)
+    return (Fix.of(f"{condition}, to continue on {shorten_name(owner)}", request),)
 
 
 def _find_takeover(view: VolumeView) -> Fix | None:
@@ -193,10 +197,10 @@ def _find_takeover(view: VolumeView) -> Fix | None:
         return None
     # A takeover is no remedy if the peer is running (it has lost its state, has replaced this array, or refuses the
     # link), or if this array has self-fenced.
-    if view.link.rebuild_commands or view.link.retirement or view.link.greeting or status.is_isolated:
+    if view.link.rebuilds or view.link.retirement or view.link.greeting or status.is_isolated:
         return None
 
-    command = f"pairvol pair takeover {status.group_name or status.pair_name}"
+    request = advise(TAKEOVER, status.group_name or status.pair_name)
     condition = f"If the volume at {view.peer} is lost" if view.link.is_up else f"If {view.peer} is certainly off"
 
     # A takeover affects the whole group, so the worst member decides which loss the operator must accept.
@@ -205,17 +209,17 @@ def _find_takeover(view: VolumeView) -> Fix | None:
     if {ImageState.RESTORING, ImageState.RESTORE_FAILED}.intersection(images.values()):
         return None  # an earlier takeover has already begun to restore a resync image
     if ImageState.RESTORABLE in images.values():  # --incomplete would discard the images of the whole group
-        return Fix(f"{condition}, and you accept the older data of the resync image", command)
+        return Fix.of(f"{condition}, and you accept the older data of the resync image", request)
     if any(map(_is_known_bad, members)):
-        return Fix(f"{condition}, and you accept the loss of its newer data", f"{command} --incomplete")
+        return Fix.of(f"{condition}, and you accept the loss of its newer data", request.with_options(incomplete=True))
 
     if view.has_passive_failover and view.volume.has_lost_tiebreak:
-        return Fix(f"{condition}, and you accept the loss of any newer data", command)
+        return Fix.of(f"{condition}, and you accept the loss of any newer data", request)
     if status.role is PairRole.P_VOL and status.host_service is HostService.NONE:  # for example, after a restart
         condition += ", and has not taken over"
     if view.volume.has_lost_power:
         condition += ", and you accept the loss of unflushed writes"
-    return Fix(condition, command)
+    return Fix.of(condition, request)
 
 
 def suggest_replacement(view: VolumeView, site: str) -> tuple[Fix, ...]:
@@ -224,7 +228,7 @@ def suggest_replacement(view: VolumeView, site: str) -> tuple[Fix, ...]:
     The advice names each loss in its condition, and has the ``--accept`` option for it.
     """
     argument = view.local.argument if site == view.site else view.link.peer_argument
-    command = f"pairvol volume move {view.volume.name} --site {argument}"
+    request = advise("volume move", view.volume.name, site=argument)
 
     if site == view.site:
         other = view.peer
@@ -252,10 +256,10 @@ def suggest_replacement(view: VolumeView, site: str) -> tuple[Fix, ...]:
     condition = f"If the disk at {site} is lost"
     if losses:
         condition = f"{condition}, and with it {' and '.join(loss.text for loss in losses)}"
-        command = f"{command} {Plan(losses=tuple(losses)).format_missing(Consent())}"
+        request = request.accepting_all(losses)
     if volume is not None and not volume.is_managed and volume.service is not Service.OFFLINE:
         condition += ", after naming a new one in its configuration file and restarting that array"
-    return (Fix(condition if view.link.is_up else f"{condition}, once {view.peer} is connected", command),)
+    return (Fix.of(condition if view.link.is_up else f"{condition}, once {view.peer} is connected", request),)
 
 
 def list_stalled_sites(view: VolumeView) -> list[str]:
@@ -279,8 +283,8 @@ def check_disks(view: VolumeView) -> Iterator[Finding]:
             yield view.report(Kind.DISK_STALLED, f"disk I/O is stalled at {site}", "", *fixes, site=site, since=since)
         elif volume.disk is DiskState.FAILED and not is_paired:  # check_pair covers paired volumes
             detail = "fix the disk, then rewrite the lost blocks from a host or a backup"
-            accept = f"pairvol volume accept {volume.name} {format_accept(LossKind.DATA, volume.name)}"
-            fix = Fix(f"If you have checked the data, at {site}", accept)
+            accept = advise("volume accept", volume.name).accepting(LossKind.DATA, volume.name)
+            fix = Fix.of(f"If you have checked the data, at {site}", accept)
             text = f"disk failed: {site} has lost writes"
             yield view.report(Kind.DISK_FAILED, text, detail, fix, site=site, since=since)
 
@@ -303,4 +307,4 @@ def _report_deleted_file(view: VolumeView, site: str) -> Finding:
 
 def _suggest_reattach(host: str, volume: str, site: str) -> Fix:
     condition = f"After detaching the old disk on {shorten_name(host)}, at {site}"
-    return Fix(condition, format_reattach(host, [volume]))
+    return Fix.of(condition, advise_reattach(host, [volume]))

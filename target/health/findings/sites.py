@@ -6,7 +6,9 @@ from storage_model.errors import list_names
 from storage_model.options.sizes import format_bytes
 from storage_model.release import Release
 from storage_model.snapshot import compute_reserve_bytes
-from target.api.health_report import Finding, Fix, Kind, Level
+from target.api.advice import Fix, advise
+from target.api.health_report import Finding, Kind, Level
+from target.api.plan import LossKind
 from target.api.site_facts import (
     CertificateFacts,
     EndpointFacts,
@@ -17,7 +19,7 @@ from target.api.site_facts import (
     SiteFacts,
     name_volume,
 )
-from target.configuration.rules import find_shared_luns, find_shared_wwids
+from target.configuration.rules import find_shared_luns
 from target.health.findings.snapshots import suggest_freeing_space
 
 LOW_SPACE_RATIO = 0.05
@@ -50,7 +52,7 @@ def check_site(site: SiteFacts) -> Iterator[Finding]:
 
     for problem in site.catalog_problems:
         peer = site.link and (site.link.peer_site or site.link.peer_serial)
-        repairs = tuple(Fix(*choice) for choice in problem.choices)
+        repairs = problem.decisions
         repairs += (Fix(f"To resolve that, run at {peer}", problem.peer_command),) if problem.peer_command else ()
         text = f"a change is pending at {name}"
         yield Finding(Kind.NOT_APPLIED, problem.subject, text, problem.text, site=name, fixes=repairs)
@@ -91,8 +93,7 @@ def check_conflicts(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
     local, *others = sites
     # The peer's report may predate a command that has just resolved a conflict of both sites.
     remote = [each for site in others for each in site.conflicts if each.rule in _RULES_OF_ONE_SITE]
-    shared = [each for site in others for each in find_shared_wwids(local, site)]
-    shared += (each for site in others for each in find_shared_luns(local, site))
+    shared = [each for site in others for each in find_shared_luns(local, site)]
 
     for conflict in dict.fromkeys((*local.conflicts, *remote, *shared)):
         fixes = tuple(Fix(*choice) for choice in conflict.choices)
@@ -103,6 +104,38 @@ def check_conflicts(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
             yield Finding(Kind.OVERRIDDEN, conflict.subject, text, detail, fixes=fixes)
         else:
             yield Finding(Kind.CONFLICT, conflict.subject, conflict.text, effect, fixes=fixes)
+
+    for site in others:
+        yield from _check_shared_wwids(local, site)
+
+
+def _check_shared_wwids(one: SiteFacts, other: SiteFacts) -> Iterator[Finding]:
+    """Yield a finding for each WWID under which two sites show unrelated volumes.
+
+    Neither site gives up the WWID by itself, because multipath would then move its hosts to the other site's data.
+    """
+    by_wwid = {each.wwid: each for each in other.volumes if each.wwid}
+    for own in one.volumes:
+        if (twin := by_wwid.get(own.wwid)) is None:
+            continue
+        # Skip the two replicas of one pair. During its creation or deletion, one site may lack the pair. That site's
+        # volume is then recognized by its name, which is also the pair's.
+        if (own.pair or twin.pair) and (own.pair or own.name) == (twin.pair or twin.name):
+            continue
+
+        text = (
+            f"{own.name} at {one.name} and {twin.name} at {other.name} are separate volumes with one WWID, so a host"
+            " with paths to both mixes their data"
+        )
+        choices = (other, twin, one), (one, own, other)
+        fixes = (_suggest_new_wwid(volume.name, site, keeper) for site, volume, keeper in choices if not volume.pair)
+        yield Finding(Kind.CONFLICT, own.name, text, fixes=tuple(fixes))
+
+
+def _suggest_new_wwid(name: str, site: SiteFacts, keeper: SiteFacts) -> Fix:
+    condition = f"If hosts are to continue on the data of {keeper.name}, stop those that use {site.name}"
+    request = advise("volume set", name, new_wwid=True).accepting(LossKind.HOST_DISK, name)
+    return Fix.of(f"{condition}, and run at {site.name}", request)
 
 
 def check_certificates(sites: Sequence[SiteFacts], now: float) -> Iterator[Finding]:
@@ -174,14 +207,14 @@ def check_link(local: SiteFacts) -> Iterator[Finding]:
         yield _report_refusal(local, peer, link.greeting)
         return
 
-    if link.rebuild_commands:
+    if link.rebuilds:
         text = "its state directory was lost or replaced"
         detail = "a rebuild keeps the WWIDs and reservations"
         condition = f"To rebuild it from {local.name}"
         if not all(each.is_current and each.service in _SERVING for each in local.volumes if each.pair):
             detail += f", but overwrites the volumes at {peer}, which may be newer; recover the directory if possible"
             condition = f"If the data of {peer} is lost, to rebuild it from {local.name}"
-        rebuilds = tuple(Fix(condition, command) for command in link.rebuild_commands)
+        rebuilds = tuple(Fix.of(condition, resync) for resync in link.rebuilds)
         yield Finding(Kind.PEER_LOST_STATE, peer, text, detail, site=peer, fixes=rebuilds)
         return
 
@@ -324,7 +357,7 @@ def check_pair_lists(local: SiteFacts, peer: SiteFacts | None) -> Iterator[Findi
     if (link := local.link) is None:
         return
 
-    undecided = {each.subject for site in (local, peer) if site for each in site.catalog_problems if each.choices}
+    undecided = {each.subject for site in (local, peer) if site for each in site.catalog_problems if each.decisions}
     for names, site, other, other_facts in (
         (link.pairs_only_here, local.name, link.peer_name, peer),
         (link.pairs_only_at_peer, link.peer_name, local.name, local),

@@ -4,10 +4,10 @@ from collections.abc import Iterator
 
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairState
-from storage_model.protocol.pair_json import format_resync_command
 from storage_model.protocol.pair_status import ImageState, StatusFlag
-from target.api.health_report import Finding, Fix, Kind, Level
-from target.api.plan import LossKind, format_accept
+from target.api.advice import RESYNC, TAKEOVER, Advice, Fix, advise
+from target.api.health_report import Finding, Kind, Level
+from target.api.plan import LossKind
 from target.api.site_facts import FileSystemFacts, SiteFacts, SnapshotFacts
 from target.health.findings.volume_view import VolumeView
 
@@ -27,7 +27,7 @@ def check_snapshots(site: SiteFacts) -> Iterator[Finding]:
             yield Finding(Kind.SNAPSHOT_DAMAGED, each.scope, text, detail, site=site.name, fixes=(fix,))
         elif each.export_problem:
             text = f"the export of snapshot {each.name} at {site.name} is not served"
-            fix = Fix("Before exporting it again", _format_unexport(site, each))
+            fix = Fix.of("Before exporting it again", _advise_unexport(site, each))
             yield Finding(Kind.EXPORT_FAILED, each.scope, text, each.export_problem, site=site.name, fixes=(fix,))
 
 
@@ -41,23 +41,23 @@ def suggest_freeing_space(site: SiteFacts, file_system: FileSystemFacts) -> tupl
 
 
 def _suggest_deletion(site: SiteFacts, snapshot: SnapshotFacts, purpose: str) -> Fix:
-    command = _format_command("delete", site, snapshot)
-    if snapshot.is_restore_failed or not snapshot.problem:
-        kind = LossKind.DATA if snapshot.is_restore_failed else LossKind.SNAPSHOTS
-        command += f" {format_accept(kind, snapshot.scope)}"
+    # With --site, the command works at either site. The other may have a snapshot of the same name.
+    delete = advise("snapshot delete", snapshot.scope, snapshot.name, site=site.argument)
+    if snapshot.is_restore_failed:
+        delete = delete.accepting(LossKind.DATA, snapshot.scope)
+    elif not snapshot.problem:
+        delete = delete.accepting(LossKind.SNAPSHOTS, snapshot.scope)
+
     if snapshot.exported_to:
-        command = f"{_format_unexport(site, snapshot)} && {command}"
-    return Fix(purpose, command)
+        return Fix.of(purpose, _advise_unexport(site, snapshot), delete)
+    return Fix.of(purpose, delete)
 
 
-def _format_unexport(site: SiteFacts, snapshot: SnapshotFacts) -> str:
-    accept = format_accept(LossKind.DATA, f"{snapshot.scope}/{snapshot.name}")
-    return _format_command("unexport", site, snapshot) + (f" {accept}" if snapshot.has_export_writes else "")
-
-
-def _format_command(verb: str, site: SiteFacts, snapshot: SnapshotFacts) -> str:
-    """Return a command that works at either site. The other site may have a snapshot of the same name."""
-    return f"pairvol snapshot {verb} {snapshot.scope} {snapshot.name} --site {site.argument}"
+def _advise_unexport(site: SiteFacts, snapshot: SnapshotFacts) -> Advice:
+    unexport = advise("snapshot unexport", snapshot.scope, snapshot.name, site=site.argument)
+    if snapshot.has_export_writes:
+        return unexport.accepting(LossKind.DATA, f"{snapshot.scope}/{snapshot.name}")
+    return unexport
 
 
 def check_resync_image(view: VolumeView) -> Iterator[Finding]:
@@ -79,10 +79,10 @@ def check_resync_image(view: VolumeView) -> Iterator[Finding]:
     elif image.state.has_restore_failed:
         fixes = []
         if view.has(StatusFlag.LINK_UP):
-            resync = format_resync_command(name, view.link.peer_argument, is_incomplete=True)
-            fixes.append(Fix(f"To keep the data of {view.peer}", resync))
+            resync = advise(RESYNC, name, from_=view.link.peer_argument, incomplete=True)
+            fixes.append(Fix.of(f"To keep the data of {view.peer}", resync))
         elif image.state is ImageState.RESTORE_FAILED:
-            fixes.append(Fix("After fixing the cause", f"pairvol pair takeover {name}"))
+            fixes.append(Fix.of("After fixing the cause", advise(TAKEOVER, name)))
         text = f"{site} cannot restore its resync image"
         yield view.report(Kind.IMAGE_RESTORE_FAILED, text, image.problem, *fixes, site=site, level=Level.NO_SERVICE)
 

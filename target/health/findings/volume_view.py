@@ -6,7 +6,8 @@ from dataclasses import dataclass
 from storage_model.pair.record import MIRRORED_STATES
 from storage_model.pair.states import PairRole
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
-from target.api.health_report import Finding, Fix, Kind, Level
+from target.api.advice import Fix
+from target.api.health_report import Finding, Kind, Level
 from target.api.site_facts import LinkFacts, Service, SiteFacts, VolumeFacts, list_candidates
 
 _NO_LINK = LinkFacts("", "", is_up=False)

@@ -19,7 +19,8 @@ def list_background_work(context: Context) -> Iterator[Work]:
     for control in () if array.peer is None else array.peer.controls.values():
         yield from _list_work_of_pair(control)
     for restore in array.restores.running.values():
-        command = restore.subject.command
+        request = restore.subject.request
+        command = " ".join((request.command, *request.operands))
         yield Work(command, restore.progress, f"to give up the restore, run pairvol {command} --abort")
     for volume in array.volumes.values():
         if volume.flattening is not None:

@@ -11,7 +11,8 @@ async def present_with_backups(context: Context, name: str, source: str | None, 
     """
     if plan.losses:
         for newer in await context.backups.list_newer(list_backups_of(context, name), source):
-            text = f"{newer.describe('this command keeps')} (to get that data afterwards, run {newer.restore_command})"
+            restore = newer.restore.format()
+            text = f"{newer.describe('this command keeps')} (to get that data afterwards, run {restore})"
             plan += plan_data_loss(context, name, text)
     await context.present(plan)
 

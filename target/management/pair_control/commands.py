@@ -18,6 +18,7 @@ from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_json import INCONSISTENT_SIDES
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from target.api.advice import format_chain
 from target.api.commands.pair import (
     ActivateRequest,
     ActivateResult,
@@ -39,7 +40,10 @@ from target.api.plan import Loss, LossKind, Plan
 from target.api.progress import Progress
 from target.management.pair_control.access import PairAccess, Reporter, refresh_status
 from target.management.pair_control.display import PairUnit, format_protection, is_in_target_state
-from target.management.pair_control.group_advice import find_resync_tear, format_recreation
+from target.management.pair_control.group_advice import (
+    advise_recreation,
+    find_resync_tear,
+)
 from target.management.pair_control.hints import general_hint
 from target.management.pair_control.operations import (
     change_pairs,
@@ -244,7 +248,7 @@ def _check_one_has_taken_over(units: Sequence[PairUnit], usage: PairUsage, sourc
             site = "the site whose data you keep"
             if source is not None:
                 site = status.sites.of(status.serial) if _is_this_site(status, "--from", source) else status.peer_name
-            command = format_recreation(status.group_name)
+            command = format_chain(advise_recreation(status.group_name))
             raise UserError(
                 f"both sites have taken over {status.group_name}, so no resync can join the replicas",
                 fix=f"stop the hosts, which lose their reservations, and run at {site}: {command}",

@@ -13,8 +13,9 @@ from dataclasses import dataclass
 from storage_model.errors import list_names
 from storage_model.pair.record import MIRRORED_STATES
 from storage_model.pair.states import PairRole, PairState
-from storage_model.protocol.pair_json import advise_resync, format_resync_command
+from storage_model.protocol.pair_json import advise_resync
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from target.api.advice import RESYNC, Advice, advise
 from target.api.plan import Loss, LossKind
 
 _DAMAGE = StatusFlag.DISK_FAILED | StatusFlag.PEER_DISK_FAILED | StatusFlag.QUARANTINED | StatusFlag.PEER_QUARANTINED
@@ -23,10 +24,10 @@ _DIVERGENCE = StatusFlag.STALE | StatusFlag.PEER_STALE | StatusFlag.SPLIT_BRAIN 
 
 @dataclass(frozen=True, slots=True)
 class ResyncChoice:
-    """The ``command`` line that keeps the data of ``site``. ``tear`` is the loss of the group's consistency, if any."""
+    """The ``requests`` that keep the data of ``site``. ``tear`` is the loss of the group's consistency, if any."""
 
     site: str
-    command: str
+    requests: tuple[Advice, ...]
     tear: Loss | None
 
 
@@ -47,7 +48,7 @@ def list_resync_choices(status: PairStatus, group: Sequence[PairStatus]) -> list
         sides = list(advise_resync(status))
     sites = map(status.site_of, sides)
     return [
-        ResyncChoice(site, _format_resync(members, group, site), find_resync_tear(members, group, site))
+        ResyncChoice(site, _list_resyncs(members, group, site), find_resync_tear(members, group, site))
         for site in sites
     ]
 
@@ -105,25 +106,45 @@ def _accepts(status: PairStatus, source: str) -> bool:
     return _find_side(status, source) in advise_resync(status)
 
 
-def _format_resync(members: Sequence[PairStatus], group: Sequence[PairStatus], source: str) -> str:
-    """Return one command for the group or, if that would be refused or would end a split, one for each member."""
+def _list_resyncs(members: Sequence[PairStatus], group: Sequence[PairStatus], source: str) -> tuple[Advice, ...]:
+    """Return one request for the group or, if that would be refused or would end a split, one for each member."""
     first = members[0]
     argument = first.argument_of(_find_side(first, source))
-    needs_incomplete = {each.selector: advise_resync(each)[_find_side(each, source)] for each in members}
+    needs_incomplete = {each.pair_name: advise_resync(each)[_find_side(each, source)] for each in members}
 
     paired = _list_paired(group)
     is_uniform = all(
-        each.role is first.role and (each.selector in needs_incomplete or each.replication_state in MIRRORED_STATES)
+        each.role is first.role and (each.pair_name in needs_incomplete or each.replication_state in MIRRORED_STATES)
         for each in paired
     )
     if is_uniform and (paired[1:] or first.is_active_active):
-        return format_resync_command(first.group_name, argument, is_incomplete=any(needs_incomplete.values()))
+        return (advise(RESYNC, first.group_name, from_=argument, incomplete=any(needs_incomplete.values())),)
 
     # The members that await the choice come last, because the automatic resync of the others waits for them.
-    names = (each.selector for each in sorted(members, key=awaits_choice))
-    return " && ".join(format_resync_command(name, argument, is_incomplete=needs_incomplete[name]) for name in names)
+    return tuple(
+        advise_for_pair(RESYNC, each).with_options(from_=argument, incomplete=needs_incomplete[each.pair_name])
+        for each in sorted(members, key=awaits_choice)
+    )
 
 
-def format_recreation(group: str) -> str:
-    """Return the commands that join a group again after both sites have taken over, with the data of their site."""
-    return f"pairvol cci pairsplit -S {group} --force && pairvol cci paircreate {group} --overwrite"
+def advise_for_pair(command: str, status: PairStatus) -> Advice:
+    """Return the request of a ``pair`` command for this pair, and not for a group that is named after it."""
+    return advise(command, status.pair_name, single=status.is_name_shared)
+
+
+def advise_repair(name: str, site: str, *, is_single: bool = False) -> tuple[Advice, ...]:
+    """Return the requests that repair the mismatches of a replicating pair or group with the data of ``site``.
+
+    That site first becomes the primary, because a resync from the secondary would discard the writes since the split.
+    """
+    return (
+        advise("pair swap", name, single=is_single, to=site),
+        advise("pair wait", name, single=is_single),
+        advise("pair split", name, single=is_single),
+        advise(RESYNC, name, single=is_single).accepting(LossKind.DATA, name),
+    )
+
+
+def advise_recreation(group: str) -> tuple[Advice, ...]:
+    """Return the requests that join a group again after both sites have taken over, with the data of their site."""
+    return advise("cci pairsplit -S", group, force=True), advise("cci paircreate", group, overwrite=True)

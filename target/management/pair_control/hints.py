@@ -6,11 +6,11 @@ from storage_model.pair.states import Refusal
 from storage_model.protocol.pair_json import (
     advise_resync,
     describe_lost_record,
-    format_resync_command,
     good_side,
     sides_needing_force,
 )
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from target.api.advice import RESYNC, advise
 
 _HINTS_BY_VERB = {
     ("create", Refusal.RECORD_LOST): (
@@ -83,7 +83,7 @@ def resync_hint(status: PairStatus) -> str:
     It names the whole group, whose other members would otherwise resync from their primary.
     """
     commands = {
-        side: format_resync_command(status.group_name, status.argument_of(side), is_incomplete=is_incomplete)
+        side: advise(RESYNC, status.group_name, from_=status.argument_of(side), incomplete=is_incomplete).format()
         for side, is_incomplete in advise_resync(status).items()
     }
     if len(commands) > 1:

@@ -13,8 +13,9 @@ from storage_model.protocol.pair_cdb import (
     encode_claim,
     encode_copy_rate,
 )
-from storage_model.protocol.pair_json import format_repair_command, good_side, sides_needing_force
+from storage_model.protocol.pair_json import good_side, sides_needing_force
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState
+from target.api.advice import format_chain
 from target.api.commands.pair import ByteRange, VerifyPhase, VolumeVerify
 from target.management.pair_control.access import PairAccess, Rejection, Reporter
 from target.management.pair_control.display import PairUnit, is_in_target_state
@@ -23,6 +24,7 @@ from target.management.pair_control.exit_codes import (
     OK,
     refusal_exit_code,
 )
+from target.management.pair_control.group_advice import advise_repair
 from target.management.pair_control.hints import format_suspended_since, refusal_hint
 from target.management.pair_control.takeover import (
     TakeoverImpossible,
@@ -405,6 +407,7 @@ async def _send_to_each(
 
 def summarize_verify(status: PairStatus) -> VolumeVerify:
     """Return the state of a pair's latest verify. One that a restart has ended counts as aborted."""
+    repair = advise_repair(status.pair_name, "SITE", is_single=status.is_name_shared)
     return VolumeVerify(
         status.volume_name,
         _VERIFY_STATES.get(status.verify, "aborted"),
@@ -413,5 +416,5 @@ def summarize_verify(status: PairStatus) -> VolumeVerify:
         status.verify_differing_bytes,
         status.verify_busy_bytes,
         tuple(ByteRange(start, end - start) for start, end in status.mismatches),
-        format_repair_command(status.selector, "SITE") if status.verify_differing_bytes else "",
+        format_chain(repair) if status.verify_differing_bytes else "",
     )

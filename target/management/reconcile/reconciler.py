@@ -35,7 +35,8 @@ from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.scsi_sense import SenseKey
 from storage_model.volume import VolumeError
-from target.api.plan import LossKind, format_accept
+from target.api.advice import Fix, advise
+from target.api.plan import Loss, LossKind
 from target.api.protocol import Failure
 from target.api.site_facts import CatalogProblem, name_volume
 from target.array.array import Array
@@ -43,7 +44,7 @@ from target.array.reload import Reloader
 from target.catalog.catalog import Catalog, Creation, Reconfiguration, Removal, VolumeEntry
 from target.catalog.versions import CatalogVersion, Change
 from target.configuration.derivation import derive_access_rules, derive_witness
-from target.configuration.rules import format_make_local
+from target.configuration.rules import advise_make_local
 from target.configuration.volumes import Pending
 from target.management.reconcile.revocations import watch_witness
 from target.management.reconcile.shared_catalog import HOSTS, WITNESS, PassResult, SharedCatalog
@@ -96,7 +97,7 @@ class Reconciler:
         self._reloader = reloader
         self._catalog = catalog
         self._peer_commands: dict[str, str] = {}  # for the problems of this pass that retries cannot resolve
-        self._choices: dict[str, tuple[tuple[str, str], ...]] = {}  # for those that the operator must decide
+        self._choices: dict[str, tuple[Fix, ...]] = {}  # for those that the operator must decide
 
     async def run(self) -> None:
         """Run passes, and watch the witness for revocations, until cancelled."""
@@ -404,11 +405,11 @@ class Reconciler:
 
         losses = {LossKind.DATA: "any writes that only this replica has"} if volume.has_served_alone else {}
         losses |= {LossKind.SNAPSHOTS: "its snapshots"} if volume.has_snapshots else {}
-        accepts = " ".join(format_accept(kind, name) for kind in losses)
+        remove = advise("volume remove", name).accepting_all(Loss(kind, name, text) for kind, text in losses.items())
         condition = f"To remove it and give up {' and '.join(losses.values())} (its file stays), run at {site}"
-        choices = [(condition, f"pairvol volume remove {name} {accepts}")]
+        choices = [Fix.of(condition, remove)]
         if not removal.is_kept_alone and volume.control is not None and _is_current_p_vol(volume.control):
-            keep = f"If {site} is to keep it as a local volume, run there", format_make_local(name)
+            keep = Fix.of(f"If {site} is to keep it as a local volume, run there", advise_make_local(name))
             choices.insert(0, keep)
         self._choices[name_volume(name)] = tuple(choices)
 
@@ -445,7 +446,7 @@ class Reconciler:
         successor = catalog.volumes.get(volume.name)
         if successor is not None and successor.removal is None:  # deleting the pair here could delete the successor's
             await volume.set_pending(Pending.REMOVE)
-            commands = format_make_local(volume.name), successor.settings.format_set_command(volume.name)
+            commands = advise_make_local(volume.name).format(), successor.settings.format_set_command(volume.name)
             self._peer_commands[name_volume(volume.name)] = " && ".join(commands)
             raise UserError(
                 "its pair was replaced after this site's backup was taken, so it needs a new replica", fix=""

@@ -21,8 +21,8 @@ from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, Refusal, Side
 from storage_model.pair.timeouts import REPLACEMENT_SEEN_SECONDS, REPLACEMENT_WAIT_SECONDS
 from storage_model.protocol.hello_frames import ANY_BLANK_ARRAY, Hello
-from storage_model.protocol.pair_json import format_resync_command
 from storage_model.site_names import SiteNames
+from target.api.advice import RESYNC, Advice, advise
 from target.replication.control.control import PairControl
 from target.replication.control.group import PairGroup
 from target.replication.replica import record_changes
@@ -117,19 +117,19 @@ class Replacement:
         """A message for the operator if the peer has replaced this array; otherwise empty."""
         return self._describe_retirement() if self._is_retired else ""
 
-    def list_rebuild_commands(self) -> tuple[str, ...]:
-        """Return the resync command for each group or pair if an empty peer waits to be accepted."""
+    def list_rebuilds(self) -> tuple[Advice, ...]:
+        """Return the resync of each group or pair if an empty peer waits to be accepted."""
         if not self.has_candidate:
             return ()
 
-        commands = dict[str, None]()
+        resyncs = dict[Advice, None]()
         for group in self._peer.groups:
             is_incomplete = _lacks_data(group.replicas.values())
             for name, replica in group.replicas.items():
                 if replica.role is not PairRole.SMPL:
                     source = replica.sites.site or replica.sites.serial
-                    commands[format_resync_command(group.name or name, source, is_incomplete=is_incomplete)] = None
-        return tuple(commands)
+                    resyncs[advise(RESYNC, group.name or name, from_=source, incomplete=is_incomplete)] = None
+        return tuple(resyncs)
 
     async def before_resync(self, control: PairControl, request: PairRequest) -> PairRequest:
         """Accept a waiting replacement, if any, because ``request`` names the local replica as the resync source.

@@ -15,7 +15,8 @@ from storage_model.errors import PairvolError, UserError
 from storage_model.pair.states import Arbiter, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.standards.scsi_task import ScsiStatus
-from target.api.health_report import Fix, Health
+from target.api.advice import Fix
+from target.api.health_report import Health
 from target.api.protocol import JsonObject
 from target.testing.harness.waiting import wait_until
 from tests.support.hand_written_sites import (

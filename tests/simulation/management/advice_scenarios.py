@@ -16,9 +16,12 @@ from storage_model.pair.states import PairVerb, Side
 from storage_model.process.locations import ISCSI_SOCKET
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.scsi_task import ScsiStatus
-from target.api.commands.hosts import format_reattach
+from target.api.advice import format_chain
+from target.api.commands.hosts import advise_reattach
 from target.health import advice as planned_advice
-from target.management.pair_control.group_advice import format_recreation
+from target.management.pair_control.group_advice import (
+    advise_recreation,
+)
 from tests.simulation.event_loop import Process
 from tests.simulation.management.invocations import NODE
 from tests.simulation.management.steps import (
@@ -132,7 +135,7 @@ async def takeover_with_a_new_wwid_prints_the_steps_and_health_names_a_refused_h
     await _leave_berlin_stale(world)
     old_wwid = _read_wwid(world, "db")
     output = await world.must("pair takeover db --force --incomplete")
-    command = format_reattach(NODE, ["db"])
+    command = advise_reattach(NODE, ["db"]).format()
     assert f"multipath -f {old_wwid}" in output and f"multipath -a {_read_wwid(world, 'db')}" in output
     assert command in output
     server = world.sites["berlin"].array.server
@@ -307,7 +310,9 @@ async def resync_after_two_takeovers_names_the_commands_that_work(world: World) 
     await world.sites["paris"].start_and_wait()
     await asyncio.sleep(4 * START_SECONDS)
     await find_advice(world, "cci pairsplit -S db --force")
-    await expect_refusal(world, "pair resync db --from paris --force", f"run at paris: {format_recreation('db')}")
+    await expect_refusal(
+        world, "pair resync db --from paris --force", f"run at paris: {format_chain(advise_recreation('db'))}"
+    )
 
 
 @scenario

@@ -8,6 +8,7 @@ import pytest
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
+from target.api.advice import RESYNC, advise
 from target.api.health_report import Health, Kind, Level
 from target.api.site_facts import (
     CauseKind,
@@ -187,9 +188,7 @@ def test_advice_to_resync_says_if_it_can_discard_newer_data() -> None:
     writable = replace(split, flags=split.flags | StatusFlag.S_VOL_WRITABLE)
     assert first_condition(PARIS, split) == "To resume"
     assert first_condition(PARIS, writable) == "To resume and discard all writes at berlin"
-    survivor = replace(
-        PARIS, link=replace(LINK, is_up=False, rebuild_commands=("pairvol pair resync shop --from paris",))
-    )
+    survivor = replace(PARIS, link=replace(LINK, is_up=False, rebuilds=(advise(RESYNC, "shop", from_="paris"),)))
     fenced = with_volume(survivor, replace(DB, service=Service.REFUSED, is_current=False))
     assert first_condition(survivor, SUSPENDED) == "To rebuild it from paris"
     assert first_condition(fenced, SUSPENDED) == "If the data of berlin is lost, to rebuild it from paris"
@@ -247,13 +246,13 @@ def test_stalled_replica_gets_a_new_disk_instead_of_a_resync() -> None:
 
 
 def test_restore_of_an_invalid_snapshot_can_only_be_aborted() -> None:
-    command = "pairvol snapshot restore db one"
+    restore = advise("snapshot restore", "db", "one")
     volume = replace(
-        DB, service=Service.REFUSED, cause_kind=CauseKind.RESTORE, restore_command=command, can_continue_restore=False
+        DB, service=Service.REFUSED, cause_kind=CauseKind.RESTORE, restore=restore, can_continue_restore=False
     )
     status = replace(SUSPENDED, flags=MIRRORED.flags)
     assert commands(evaluate(with_volume(PARIS, volume), status=status)) == [
-        f"{command} --abort --accept data:db --advice ID"
+        "pairvol snapshot restore db one --abort --accept data:db --advice ID"
     ]
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
-from target.api.health_report import Fix
+from target.api.advice import Fix
 from target.api.site_facts import LinkFacts, Service, SiteFacts, VolumeFacts
 from target.health.evaluate import evaluate_health
 from target.management.pair_control.group_advice import find_resync_tear, find_takeover_tear

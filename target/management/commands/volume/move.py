@@ -187,8 +187,7 @@ async def resume_move(context: Context, request: _Order) -> None:
 
 def _find_unconfirmed_loss(move: _Move, order: _Order) -> Loss | None:
     """Return a loss that has appeared since the plan. That of redundancy does not count: a resync may have ended."""
-    accepted = {each.text for each in order.accepted}
-    new = (each for each in move.plan.losses if each.text not in accepted)
+    new = (each for each in move.plan.losses if each not in order.accepted)
     return next((each for each in new if each.kind is not LossKind.REDUNDANCY), None)
 
 
