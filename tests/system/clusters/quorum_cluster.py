@@ -113,7 +113,7 @@ class Node:
 
     async def run(self, commands: str) -> str:
         """Run shell commands that must succeed, and return their output. Raises StepFailed."""
-        script = self._shares[-1] / f"{uuid.uuid4()}.sh"
+        script = self.share / f"{uuid.uuid4()}.sh"
         script.write_text(commands)
         return await self.guest.run(f"{GUEST_SCRIPTS}/command.sh", {"NAME": script.name}, RECOVERY_SECONDS)
 
@@ -125,9 +125,14 @@ class Node:
         await self.run(f"mkdir -p {Path(path).parent}; printf %s {shlex.quote(text)} >{path}")
 
     @property
+    def share(self) -> Path:
+        """The directory that the guest has at /share in its current boot."""
+        return self._shares[-1]
+
+    @property
     def journal(self) -> str:
         """The system log of the current boot."""
-        return (self._shares[-1] / "journal.log").read_text(errors="replace")
+        return (self.share / "journal.log").read_text(errors="replace")
 
     def acknowledged(self) -> list[Acknowledged]:
         """Return the records whose fsync has succeeded on this node, in all its boots."""
@@ -143,10 +148,13 @@ class Node:
 class QuorumCluster:
     """The sites and the nodes. ``wwid`` is that of the data volume."""
 
-    def __init__(self, sites: ClusterSites, nodes: list[Node]) -> None:
+    def __init__(self, sites: ClusterSites, nodes: list[Node], wwid: str = "") -> None:
         self.sites = sites
         self.nodes = nodes
-        self.wwid = ""
+        self.wwid = wwid
+
+    async def install(self, node: Node) -> None:
+        await node.install()
 
     async def set_up_storage(self) -> None:
         for command in list_commands("pacemaker", "Set up the storage"):
@@ -157,10 +165,14 @@ class QuorumCluster:
                 if re.search(f"host add .*:{node.name}", command.text):
                     await node.run(make_setup_script(output))
 
-    async def set_up_cluster(self) -> None:
+    async def write_files(self) -> None:
+        """Write the files that the page shows to both nodes."""
         for block in page("target/docs/pacemaker.md").blocks:
             if path := re.match(r"# (/\S+)\n", block.text):
                 await asyncio.gather(*(node.write_file(path[1], self._fill_in(block.text)) for node in self.nodes))
+
+    async def set_up_cluster(self) -> None:
+        await self.write_files()
         for command in list_commands("pacemaker", "Set up the cluster"):
             await self.run(command)
         await asyncio.gather(*(node.run("sync") for node in self.nodes))

@@ -32,6 +32,7 @@ from tests.system.clusters.quorum_cluster import (
     nodes_with_storage,
 )
 from tests.system.clusters.records import Disruption, missing, twice
+from tests.system.clusters.rolling_upgrade import PreviousCluster, upgrade_in_turn
 from tests.system.clusters.two_machines import empty_machines, set_up_cluster
 
 pytestmark = [pytest.mark.system, pytest.mark.asyncio(loop_scope="module")]
@@ -552,6 +553,15 @@ class TestOnTwoMachines:
         self, cluster: QuorumCluster, fault: Fault, restarts: int, record_property: Report
     ) -> None:
         assert (await check_fault(cluster, fault, record_property)).restarts == restarts
+
+
+@pytest.mark.usefixtures("require_root")
+async def test_rolling_upgrade_moves_the_service_once(
+    tmp_path_factory: pytest.TempPathFactory, record_property: Report
+) -> None:
+    async with empty_machines(tmp_path_factory.mktemp("old")) as sites:
+        cluster = await set_up_cluster(sites, PreviousCluster)
+        assert (await check_fault(cluster, upgrade_in_turn, record_property)).restarts == 1
 
 
 class TestMutant:

@@ -50,10 +50,10 @@ async def empty_machines(directory: Path) -> AsyncIterator[SitesOnNodes]:
         yield sites
 
 
-async def set_up_cluster(sites: SitesOnNodes) -> QuorumCluster:
+async def set_up_cluster(sites: SitesOnNodes, kind: type[QuorumCluster] = QuorumCluster) -> QuorumCluster:
     """Install both machines, and follow the page."""
-    await asyncio.gather(*(node.install() for node in sites.nodes))
-    cluster = QuorumCluster(sites, list(sites.nodes))
+    cluster = kind(sites, list(sites.nodes))
+    await asyncio.gather(*map(cluster.install, sites.nodes))
 
     init, join = list_commands("pacemaker", "Two machines")
     output = await cluster.run(init._replace(text=init.text.replace("WITNESS_TOKEN", sites.witness_token)))
