@@ -310,7 +310,11 @@ class Grants:
         files = self._installation
         devices = [each.path for each in self.grants if each.is_store_device and each.holder is not Holder.NOBODY]
         _update_file(files.udev_rules, format_udev_rules(self.grants))
-        _update_file(files.hiding_rules, format_hiding_rules(devices, files.grant_file))
+        has_changed = _update_file(files.hiding_rules, format_hiding_rules(devices, files.grant_file))
+
+        # udev notices new rules only after some seconds, but probes the device as soon as the array has examined it.
+        if has_changed and files.hiding_rules.is_relative_to("/etc/udev"):
+            _request_reload("/bin/udevadm", "control", "--reload")
 
 
 @asynccontextmanager
@@ -441,8 +445,13 @@ def _name_mount_unit(directory: Path) -> str:
 def _install_drop_in(path: Path, text: str) -> None:
     """Write a drop-in if it has changed, or delete it if ``text`` is empty. Blocks; raises OSError."""
     if _update_file(path, text) and path.is_relative_to("/etc/systemd"):
-        with suppress(OSError, subprocess.TimeoutExpired):  # the next boot reads it in any case
-            subprocess.run(["/bin/systemctl", "daemon-reload"], capture_output=True, timeout=ACCESS_TIMEOUT_SECONDS)
+        _request_reload("/bin/systemctl", "daemon-reload")
+
+
+def _request_reload(*command: str) -> None:
+    """Run a command that makes a daemon read its files. A failure is ignored, because the next boot reads them."""
+    with suppress(OSError, subprocess.TimeoutExpired):
+        subprocess.run(command, capture_output=True, timeout=ACCESS_TIMEOUT_SECONDS)  # noqa: S603 - only constants
 
 
 def _update_file(path: Path, text: str) -> bool:
