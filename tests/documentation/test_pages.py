@@ -163,3 +163,14 @@ def test_invariants_of_the_model_checker_are_documented() -> None:
 def test_glossary_defines_each_term_once() -> None:
     terms = [term for cell, _ in page("target/docs/glossary.md").table("term", "meaning") for term in cell.split(", ")]
     assert len(terms) == len(set(terms))
+
+
+def test_index_of_findings_has_one_complete_row_per_script() -> None:
+    rows = page("findings/README.md").table("script", "software", "behaviour", "what pairvol does")
+    scripts = sorted((ROOT / "findings").glob("*.sh"))
+    assert [row[0] for row in rows] == [f"[{script.stem}]({script.name})" for script in scripts]
+
+    for script, (_, software, behaviour, response) in zip(scripts, rows, strict=True):
+        versions = re.findall(r"\d+(?:\.\d+)+", software)
+        assert versions and all(version in script.read_text() for version in versions), script.name
+        assert behaviour and response, script.name

@@ -16,7 +16,7 @@ from textwrap import dedent
 from target.testing.harness.processes import ROOT
 
 __all__ = ["ROOT", "Block", "Page", "is_printed", "masked", "page", "pages"]
-DIRECTORIES = ("target", "initiator_shim", "storage_model", "scripts", "tests")
+DIRECTORIES = ("target", "initiator_shim", "storage_model", "scripts", "tests", "findings")
 
 _FENCE = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
 _DIRECTIVE = re.compile(r"<!-- (not run by the tests|the tests stop): (.+) -->\s*\Z")
