@@ -11,7 +11,9 @@ from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.standards.scsi_sense_codes import AscAscq
+from target.api.command import CommandSpec
 from target.api.health_report import Kind
+from target.backup.model import protocol as vault_protocol
 from target.management.pair_control.display import PairUnit, as_json
 from tests.model_check.invariants import CHECKED
 from tests.support.architecture_rules import PACKAGES
@@ -143,6 +145,12 @@ def test_wire_formats_list_every_service_action() -> None:
 def test_wire_formats_list_every_frame_type() -> None:
     cells = [types for _, types in WIRE_FORMATS.table("purpose", "frame types")]
     assert sorted(", ".join(cells).split(", ")) == sorted(kind.name for kind in FrameType)
+
+
+def test_wire_formats_list_every_request_of_the_vault() -> None:
+    listed = [name for names, _ in WIRE_FORMATS.table("name", "effect") for name in _CODE.findall(names)]
+    declared = [each.name for each in vars(vault_protocol).values() if isinstance(each, CommandSpec)]
+    assert sorted(listed) == sorted(declared)
 
 
 def test_cci_page_lists_every_json_key_once() -> None:
