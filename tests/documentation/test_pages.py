@@ -25,6 +25,7 @@ ARCHITECTURE = page("target/README.md")
 WIRE_FORMATS = page("storage_model/README.md")
 MAX_COLUMNS = 120
 _CODE = re.compile(r"`([^`]+)`")
+_PYTHON_STATEMENT = re.compile(r"^ *((async )?def \w+\(|async (with|for) |await \w|from [\w.]+ import )", re.MULTILINE)
 
 every_page = pytest.mark.parametrize("each", pages(), ids=lambda each: each.name)
 
@@ -49,6 +50,12 @@ def test_links_resolve(each: Page) -> None:
 def test_named_source_files_exist(each: Page) -> None:
     paths = [span for span in each.code_spans if re.fullmatch(rf"({'|'.join(DIRECTORIES)})/[\w./-]*", span)]
     assert [path for path in paths if not (ROOT / path).exists()] == []
+
+
+@every_page
+def test_python_examples_are_marked_so_that_they_run(each: Page) -> None:
+    unmarked = [block for block in each.blocks if block.language in ("", "text")]
+    assert [block.line for block in unmarked if _PYTHON_STATEMENT.search(block.text)] == []
 
 
 @every_page
