@@ -159,6 +159,7 @@ class Refusal(Enum):
     NO_VOTE = (0x2, 0x8012, "{peer} did not confirm the change in time")
     BUSY = (0x2, 0x8013, "another change of this pair is in progress")
     RESTORING = (0x2, 0x8033, "the restore of the resync image has not finished")
+    NO_SNAPSHOT = (0x2, 0x803A, "the snapshot of the data that the repair would overwrite has failed")
     ISOLATED = (0x2, 0x8029, "the array cannot write to its state directory")
 
     def __init__(self, sense_key: int, asc_ascq: int, template: str) -> None:

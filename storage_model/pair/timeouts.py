@@ -66,7 +66,8 @@ takes longer may fail with NOT READY, ALUA transition (2/04/0A)."""
 PLANNED_HOLD_SECONDS: Final = 3.0
 """Maximum time for which that swap holds new host commands."""
 RESYNC_IMAGE_TIMEOUT_SECONDS: Final = 4.0
-"""Time that the commit of a resync waits for the creation of the resync image. The resync then runs without one."""
+"""Time that the commit of a resync waits for the creation of the resync image. The resync then runs without one.
+A repair waits as long for its snapshot of a mismatch, and is then refused."""
 QUORUM_IMAGE_TIMEOUT_SECONDS: Final = 0.5
 """The same time for the resync that a RESERVE of a quorum disk starts, because a late commit fails that RESERVE."""
 QUORUM_DEFENCE_SECONDS: Final = 4.0
@@ -246,6 +247,7 @@ FAILED_DISK_DELAY_SECONDS: Final = 5.0
 """Additional time that an array waits before the tiebreak if its disk has failed, so that a live peer wins."""
 
 assert PEER_REQUEST_STALL_SECONDS < LINK_REQUEST_TIMEOUT_SECONDS, "a stalled disk must fail its pair, not the link"
+assert RESYNC_IMAGE_TIMEOUT_SECONDS < DISPENSABLE_REQUEST_STALL_SECONDS, "a slow snapshot must not count as a stall"
 assert DISPENSABLE_REQUEST_STALL_SECONDS <= PEER_REQUEST_STALL_SECONDS, "the link checks the shorter limit first"
 assert DISPENSABLE_REQUEST_STALL_SECONDS < DISK_IO_TIMEOUT_TICKS * HEARTBEAT_INTERVAL_SECONDS, (
     "if both disks are slow, the secondary must fail first, so that the primary stays where it is"

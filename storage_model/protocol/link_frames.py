@@ -258,6 +258,8 @@ class ReadyFlag(IntFlag):
     """Only report whether the volume has data (1) or hosts (2), in ``length_bytes`` of the answer."""
     REPORT_ROOM = 8
     """Only report how many bytes a resync can overwrite before it loses its image, in ``offset_bytes``."""
+    KEEP_MISMATCH = 16
+    """Only take the snapshot that precedes the repair of a mismatch. The answer is REFUSED if that fails."""
 
 
 class Answer(IntEnum):

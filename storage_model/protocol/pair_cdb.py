@@ -114,7 +114,9 @@ class PairOption(IntFlag):
     The expected epoch and the claim apply to the addressed pair. Pairs that are already in the target state are
     skipped. With this option, SWAP RESYNC also accepts pairs in PAIR."""
     OVERWRITE = 0x80
-    """CREATE: copy even if the future S-VOL has data, or hosts are using it."""
+    """CREATE: copy even if the future S-VOL has data, or hosts are using it.
+
+    RESYNC, SWAP RESYNC: repair mismatches even if the target cannot keep its data in a snapshot."""
 
 
 _OUT_CDB = c.Struct(

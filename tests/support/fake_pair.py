@@ -75,6 +75,9 @@ class RecordingPair(FakePair):
         self.is_quorum = is_quorum
         self.requests: list[Any] = []
 
+    async def keep_mismatches(self, request: Any) -> None:
+        pass
+
     @property
     def group_name(self) -> str:
         return self.group

@@ -173,12 +173,18 @@ async def _change(
     is_rebuild: bool = False,
 ) -> None:
     """Split or resync the pairs, with ``plan`` in addition to the command's own effects."""
+
+    async def confirm_no_snapshot() -> None:
+        operator.note(name, "the snapshot before the repair has failed; the log of the overwritten site has the cause")
+        loss = Loss(LossKind.SNAPSHOTS, name, f"the mismatches of {name} may be overwritten without a snapshot")
+        await operator.present(Plan(losses=(loss,)))
+
     async with _explaining(pairs, units, operator):
         if not is_rebuild:
             check_change(select_changed(units, command), command, operator)
         plan += await plan_changes(pairs, units, command)
         await operator.present(_name_losses(plan, name, units))
-        await change_pairs(pairs, units, command, operator)
+        await change_pairs(pairs, units, command, operator, confirm_no_snapshot)
 
 
 async def split(pairs: PairAccess, operator: Operator, request: SplitRequest) -> PairResult:

@@ -45,6 +45,7 @@ _REJECTED = frozenset(
         Refusal.IN_DOUBT,
         Refusal.NO_VOTE,
         Refusal.BUSY,
+        Refusal.NO_SNAPSHOT,
         Refusal.ISOLATED,
     }
 )

@@ -64,6 +64,10 @@ _DEFAULT_HINTS = {
     Refusal.RESTORING: "; see pairvol status",
     Refusal.WRITABLE_SPLIT: "; see pairvol health",
     Refusal.MISMATCHED: "; see pairvol health",
+    Refusal.NO_SNAPSHOT: (
+        "; the log of the overwritten site has the cause. Retry, or use pairvol pair resync, which can continue without"
+        " the snapshot"
+    ),
     Refusal.HAS_DATA: "; to discard that data, add --overwrite",
     Refusal.MAY_HAVE_DATA: "; if it has none that you need, add --overwrite",
     Refusal.HAS_HOSTS: "; log them out (pairvol status -v lists them), or add --overwrite",

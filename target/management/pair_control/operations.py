@@ -86,11 +86,14 @@ async def change_pairs(
     units: Sequence[PairUnit],
     command: PairControlOut,
     report: Reporter,
+    confirm_no_snapshot: Callable[[], Awaitable[None]] | None = None,
 ) -> int:
     """Send ``command`` to one pair, or atomically to a group, and return the exit status.
 
     Pairs of a group that are already in the target state are skipped. If the state of any other pair does not allow
     the command, no pair is changed.
+
+    A repair whose snapshot fails continues only if ``confirm_no_snapshot`` is given, and does not raise an error.
     """
     group = _common_group_name(units)
     units = select_changed(units, command)
@@ -112,6 +115,9 @@ async def change_pairs(
     if group:
         command = replace(command, options=command.options | PairOption.GROUP)
     refused = await pairs.send(addressed.lun, command)
+    if refused is not None and refused.refusal is Refusal.NO_SNAPSHOT and confirm_no_snapshot is not None:
+        await confirm_no_snapshot()
+        refused = await pairs.send(addressed.lun, replace(command, options=command.options | PairOption.OVERWRITE))
     if refused is None:
         return OK
 

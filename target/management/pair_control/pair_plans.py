@@ -103,7 +103,7 @@ def _plan_resync(
 def _plan_repair(status: PairStatus, target: _Replica, usage: PairUsage) -> Plan:
     """Return the effects of overwriting the mismatches at ``target``.
 
-    As with a resync image, the snapshot must be checked here, because a prepared resync commits even without it.
+    The array refuses a repair whose snapshot fails, but only this plan checks that the snapshot has room to grow.
     """
     name = status.pair_name
     regions = f"the regions of {name} in which a verify has found different data"
@@ -119,7 +119,7 @@ def _plan_repair(status: PairStatus, target: _Replica, usage: PairUsage) -> Plan
         losses.append(Loss(LossKind.SNAPSHOTS, name, text))
 
     keeping = (
-        f"try to keep the present data of {name} at {target.site} in a snapshot mismatch-NUMBER"
+        f"keep the present data of {name} at {target.site} in a snapshot mismatch-NUMBER"
         " (see pairvol snapshot list, export and delete)"
     )
     return Plan((keeping,), tuple(losses))

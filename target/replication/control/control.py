@@ -420,6 +420,10 @@ class PairControl:
         """Raise PairRefused if the CREATE ``request`` would overwrite a volume that has data or other hosts."""
         await check_overwrite(list(self.group.pairs.values()) if request.group else [self.pair], request, requester)
 
+    async def keep_mismatches(self, request: PairRequest) -> None:
+        """Take a snapshot of each replica whose mismatches ``request`` would overwrite. Raises PairRefused."""
+        await self.group.requests.keep_mismatches(self.replica.identity.name, request)
+
     def verify(self) -> VerifyProgress:
         """Start comparing the replicas in the background, and return the live progress.
 
@@ -563,11 +567,15 @@ class PairControl:
         return Frame(FrameType.ANSWER)
 
     async def _handle_ready(self, flags: ReadyFlag) -> Frame:
-        """Answer the peer's query whether the local volume can be paired."""
+        """Answer the peer's query whether the local volume can be paired or overwritten."""
         if ReadyFlag.REPORT_USAGE in flags:
             return Frame(FrameType.ANSWER, length_bytes=await find_usage(self.replica))
         if ReadyFlag.REPORT_ROOM in flags:
             return Frame(FrameType.ANSWER, offset_bytes=await self.measure_image_room())
+        if ReadyFlag.KEEP_MISMATCH in flags:
+            images = self.group.replicas.images
+            is_kept = images is not None and await images.keep_mismatch(self.replica)
+            return Frame(FrameType.ANSWER, flags=Answer.DONE if is_kept else Answer.REFUSED)
         try:
             check_pairable(self.replica, is_source=ReadyFlag.IS_SOURCE in flags, is_forced=ReadyFlag.FORCED in flags)
         except PairRefused as error:

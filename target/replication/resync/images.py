@@ -192,9 +192,18 @@ def _name_mismatch_snapshot(replica: Replica) -> str:
     return f"mismatch-{replica.record.committed.epoch}"
 
 
+def _has_mismatch_snapshot(replica: Replica, snapshots: ArraySnapshots) -> bool:
+    """Return True if the snapshot was taken in the present epoch, so that no resync has changed the replica since."""
+    name = _name_mismatch_snapshot(replica)
+    records = snapshots.table.list_records(volume=replica.identity.volume_name)
+    return any(each.name == name and each.state is SnapshotState.VALID for each in records)
+
+
 def find_mismatch_snapshot_problem(replica: Replica, snapshots: ArraySnapshots) -> str:
     """Return the reason, other than space, why a repair would overwrite ``replica`` without a snapshot, or ""."""
     if not replica.record.mismatches or _describe_damage(replica):  # a damaged replica has no good data to keep
+        return ""
+    if _has_mismatch_snapshot(replica, snapshots):
         return ""
     try:
         snapshots.check_can_create(replica.identity.volume_name, _name_mismatch_snapshot(replica), SnapshotKind.USER)
@@ -350,26 +359,45 @@ class ResyncImages:
         seconds = QUORUM_IMAGE_TIMEOUT_SECONDS if is_claim else RESYNC_IMAGE_TIMEOUT_SECONDS
 
         images = self._take_missing(epochs, targets, assigned, seconds)
+        # An operator's repair normally has its snapshot already. A commit cannot fail, so it continues without one.
         repaired = [target for target in targets if _overwrites_mismatch(target, epochs[target.identity.name])]
         if repaired:
-            await gather_all([images, *(self._keep_mismatch(each, seconds) for each in repaired)])
+            await gather_all([images, *(self.keep_mismatch(each, seconds) for each in repaired)])
         else:
             await images
 
-    async def _keep_mismatch(self, replica: Replica, seconds: float) -> None:
-        """Take a snapshot of ``replica`` that stays until an operator deletes it."""
+    async def keep_mismatch(self, replica: Replica, seconds: float = RESYNC_IMAGE_TIMEOUT_SECONDS) -> bool:
+        """Keep the data of ``replica`` in a snapshot until an operator deletes it. Return False if that fails.
+
+        A damaged or inconsistent replica has no good data to keep, and needs no snapshot.
+        """
+        if _describe_unfit_for_image(replica) or _has_mismatch_snapshot(replica, self._snapshots):
+            return True
         identity = replica.identity
         name = _name_mismatch_snapshot(replica)
-        creation = self._snapshots.create([identity.volume_name], identity.name, name)
-        if await self._query(creation, seconds, default=0):
-            log.warning(
-                "pair %s: a resync overwrites a mismatch; snapshot %s has the old data. Read it with pairvol snapshot"
-                " export, and remove it with pairvol snapshot delete",
-                identity.name,
-                name,
-            )
-        else:
-            log.error("pair %s: a resync overwrites a mismatch, and no snapshot could be taken", identity.name)
+        epoch = replica.record.committed.epoch
+
+        def check_epoch() -> None:
+            if replica.record.committed.epoch != epoch:  # a claim may have started a resync
+                raise UserError("the pair has changed", fix="see pairvol status")
+
+        creation = create_task(self._snapshots.create([identity.volume_name], identity.name, name, check=check_epoch))
+        try:
+            await self._wait_for(creation, seconds)
+        except (TimeoutError, UserError, VolumeError) as error:
+            cause = f"it took more than {seconds:g} s" if isinstance(error, TimeoutError) else error
+            log.error("pair %s: cannot keep the mismatched data in snapshot %s: %s", identity.name, name, cause)
+            return False
+        finally:
+            creation.cancel()
+
+        log.warning(
+            "pair %s: a resync is about to overwrite a mismatch; snapshot %s has the old data. Read it with pairvol"
+            " snapshot export, and remove it with pairvol snapshot delete",
+            identity.name,
+            name,
+        )
+        return True
 
     def _apply(
         self,

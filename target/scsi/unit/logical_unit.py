@@ -308,6 +308,10 @@ class PairCoordinator(UnitCoordinator, Protocol):
         """Raise ``PairRefused`` if the CREATE ``request`` would overwrite a volume that has data or other hosts."""
         ...
 
+    async def keep_mismatches(self, request: PairRequest) -> None:
+        """Take a snapshot of each replica whose mismatches ``request`` would overwrite. Raises ``PairRefused``."""
+        ...
+
     def verify(self) -> object:
         """Start comparing the two replicas. Raises ``PairRefused``."""
         ...

@@ -6,7 +6,12 @@ from unittest.mock import patch
 import pytest
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.record import PairRefused
+from storage_model.pair.states import Refusal
+from storage_model.volume import MediumFailure
+from target.replication.control.votes import Votes
 from target.replication.resync.images import ResyncImages
+from target.snapshots.array_snapshots import ArraySnapshots
 from tests.simulation.management.steps import Scenario
 from tests.simulation.management.world import World
 
@@ -40,8 +45,35 @@ async def repair_at_the_limit_of_snapshots_needs_a_confirmation(world: World) ->
     await world.must("volume verify db")
 
 
+async def repair_whose_snapshot_fails_needs_a_confirmation(world: World) -> None:
+    await _split_with_mismatch(world)
+    with patch.object(ArraySnapshots, "create", side_effect=MediumFailure("disk error")):
+        assert "--accept snapshots:db" in (await world.pairvol(_REPAIR)).error
+        assert "would overwrite has failed" in (await world.pairvol("cci pairresync db --good p")).error
+        await world.must(f"{_REPAIR} --accept snapshots:db")
+        await world.must("volume verify db")
+
+        # A resync without a mismatch needs no snapshot.
+        await world.must("pair split db")
+        await world.must("pair resync db --wait")
+
+
+async def repeated_repair_reuses_its_snapshot(world: World) -> None:
+    await _split_with_mismatch(world)
+    with patch.object(Votes, "commit", side_effect=PairRefused(Refusal.BUSY)):
+        assert (await world.pairvol(_REPAIR)).status
+    await world.must(_REPAIR)
+    assert (await world.must("snapshot list db", "berlin")).count("mismatch-") == 1
+
+
 @pytest.mark.parametrize(
-    "scenario", [repair_is_refused_until_its_snapshot_fits, repair_at_the_limit_of_snapshots_needs_a_confirmation]
+    "scenario",
+    [
+        repair_is_refused_until_its_snapshot_fits,
+        repair_at_the_limit_of_snapshots_needs_a_confirmation,
+        repair_whose_snapshot_fails_needs_a_confirmation,
+        repeated_repair_reuses_its_snapshot,
+    ],
 )
 def test_scenario(simulate: Callable[[Scenario], None], scenario: Scenario) -> None:
     simulate(scenario)

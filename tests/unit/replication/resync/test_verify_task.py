@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
+from unittest.mock import patch
 
 import pytest
 
@@ -13,7 +14,7 @@ from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import VerifyState
 from storage_model.standards.scsi_task import ScsiStatus
-from storage_model.volume import Extent
+from storage_model.volume import Extent, MediumFailure
 from target.replication.replica import record_changes
 from target.replication.replica.replica import Replica
 from target.replication.replica.throttle import Throttle
@@ -110,6 +111,38 @@ async def test_mismatches_are_repaired_from_the_operators_source(pair: Pair, opt
     overwritten = await target.array.snapshots.get_snapshots(snapshot.volume).read(snapshot.number, 7 * BLOCK, BLOCK)
     assert overwritten == (bytes(BLOCK) if kept else block("rot"))
     assert snapshot.name.startswith("mismatch-") and not source.array.snapshots.table.list_records()
+
+
+@pytest.mark.parametrize("requester", ["a", "b"])
+@pytest.mark.parametrize("source", [PairOption.GOOD_P_VOL, PairOption.GOOD_S_VOL])
+@pytest.mark.parametrize("error", [MediumFailure("disk error"), TimeoutError()])
+async def test_repair_is_refused_while_the_snapshot_of_its_target_fails(
+    pair: Pair, requester: str, source: PairOption, error: Exception
+) -> None:
+    await find_mismatch(pair)
+    await pair.a.do(PairVerb.SPLIT)
+    kept, target = (pair.a, pair.b) if source is PairOption.GOOD_P_VOL else (pair.b, pair.a)
+    repair = PairControlOut(PairOut.RESYNC, source).encode().hex()
+
+    with patch.object(target.array.snapshots, "create", side_effect=error):
+        assert (await execute(pair.site(requester), repair)).status is ScsiStatus.CHECK_CONDITION
+    await pair.quiet()
+    assert [site.stored(3 * PER_REGION + 7) for site in (pair.a, pair.b)] == ["", "rot"]
+    assert mismatches(pair.a) == mismatches(pair.b) == [3]
+
+    with patch.object(kept.array.snapshots, "create", side_effect=error):
+        assert (await execute(pair.site(requester), repair)).status is ScsiStatus.GOOD
+    await pair.until(PairState.PAIR)
+
+
+async def test_peer_of_the_previous_release_takes_its_snapshot_in_the_commit(pair: Pair) -> None:
+    await find_mismatch(pair)
+    with (
+        patch("target.replication.control.repair.KEEP_MISMATCH_VERSION", pair.a.replica.link.version + 1),
+        patch.object(pair.b.control, "_handle_ready", side_effect=AssertionError),
+    ):
+        await resync(pair, pair.a, PairOut.RESYNC)
+    assert any(each.name.startswith("mismatch-") for each in pair.b.array.snapshots.table.list_records())
 
 
 @pytest.mark.parametrize("event", ["link loss", "restart", "swap"])
