@@ -45,6 +45,8 @@ class ReplicaUsage(Message, frozen=True):
     """Like ``is_suspect``, this is never set, and remains because version 1 of the API has it."""
     mismatch_snapshot_problem: str = ""
     """The reason, other than space, why a repair could not keep the replica's data in a snapshot."""
+    is_half_copied: bool = False
+    """True if the data is from a copy that never finished, and has been neither restored nor accepted."""
 
 
 class PairUsage(Message, frozen=True):

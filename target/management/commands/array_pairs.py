@@ -241,5 +241,6 @@ async def read_usage(context: Context, request: UsageRequest) -> dict[str, Repli
             wwid=unit.identity.linux_wwid,
             stale_hosts=tuple(context.array.server.attachments.list_stale_hosts(unit)),
             mismatch_snapshot_problem=find_mismatch_snapshot_problem(replica, context.array.snapshots),
+            is_half_copied=divergence.is_half_copied(replica),
         )
     return usage

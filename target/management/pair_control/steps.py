@@ -63,6 +63,23 @@ def check_can_become_writable(units: list[PairUnit], option: str) -> None:
             raise UserError(problem, fix=f"first run pairvol pair resync {status.selector}")
 
 
+async def check_can_delete(pairs: PairAccess, units: list[PairUnit]) -> None:
+    """Raise UserError if a replica is half-copied. Only its pair records that, so backups would resume without it."""
+    usage = await pairs.fetch_usage(units)
+    for status in (unit.status for unit in units):
+        sites = {status.sites.of(status.serial): usage.local}
+        # If both sites have taken over, the complete one must be able to delete its pair and overwrite the other.
+        if StatusFlag.LINK_UP in status.flags:
+            sites[status.peer_name] = usage.peer
+
+        for site, replicas in sites.items():
+            if (replica := replicas.get(status.pair_name)) is not None and replica.is_half_copied:
+                raise UserError(
+                    f"the data of volume {status.volume_name} at {site} is from a copy that never finished",
+                    fix=f"first restore it, or run pairvol volume accept {status.volume_name} there",
+                )
+
+
 async def follow_progress(
     pairs: PairAccess,
     units: list[PairUnit],

@@ -946,7 +946,12 @@ async def _expect_half_copy(world: World, *sites: str) -> None:
     """Check that health names exactly ``sites``, and that the first of them preserves no data."""
     findings = (await query(world, "health", sites[0]))["findings"]
     assert {each["site"] for each in findings if each["kind"] == "inconsistent"} == set(sites), findings
-    for line in ("backup run solo", "snapshot create solo now", "volume set solo --local --force"):
+    for line in (
+        "backup run solo",
+        "snapshot create solo now",
+        "volume set solo --local --force",
+        "cci pairsplit -S solo --force",
+    ):
         await expect_refusal(world, line, "a copy that never finished", sites[0])
     assert len(await _list_points(world, "solo")) == 1
 
@@ -960,11 +965,22 @@ async def half_copy_is_backed_up_only_after_its_restore(world: World) -> None:
 
 
 @scenario
+async def half_copy_loses_its_pair_only_after_it_is_accepted(world: World) -> None:
+    await _take_over_half_copy(world, "--active-passive")
+    await expect_loss(world, "volume remove solo", "a copy that never finished", "paris")
+
+    await world.must("volume accept solo", "paris")
+    assert "never finished" not in await world.must("volume remove solo --dry-run", "paris")
+    await world.must("cci pairsplit -S solo --force", "paris")
+
+
+@scenario
 async def half_copy_does_not_overwrite_the_complete_replica_that_returns(world: World) -> None:
     await _take_over_half_copy(world, "--active-active")
     await world.sites["berlin"].start_and_wait()
     await asyncio.sleep(SETTLE_SECONDS)
     await _expect_half_copy(world, "paris")
+    await expect_refusal(world, "cci pairsplit -S solo --force", "at paris is from a copy that never", "berlin")
 
     await world.must("pair resync solo --from berlin --force --wait")
     await asyncio.sleep(START_SECONDS)

@@ -48,7 +48,12 @@ from target.management.pair_control.operations import (
 )
 from target.management.pair_control.progress import format_copy_details, is_copying_or_verifying, list_progress
 from target.management.pair_control.selection import fetch_problems
-from target.management.pair_control.steps import check_can_become_writable, follow_progress, plan_changes
+from target.management.pair_control.steps import (
+    check_can_become_writable,
+    check_can_delete,
+    follow_progress,
+    plan_changes,
+)
 from target.runtime.output.blocks import format_plain
 
 _CHANGE_EPILOG = """\
@@ -260,6 +265,8 @@ async def _select(pairs: SessionPairs, args: argparse.Namespace) -> tuple[list[P
         check_advice((await pairs.report_array()).health, advice_id)
     if PairOption.S_VOL_WRITABLE in command.options:
         check_can_become_writable(units, "-rw")
+    if command.service_action is PairOut.DELETE:
+        await check_can_delete(pairs, units)
     return units, command
 
 

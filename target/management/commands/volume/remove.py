@@ -75,6 +75,8 @@ async def remove_volume(context: Context, request: VolumeRemoveRequest) -> Volum
         for site, survey in replicas:
             check_is_removable(site, survey, name)
             plan += await plan_removal(site, survey, name, should_erase=request.erase)
+            if survey.is_half_copied and not request.erase:
+                plan += _plan_kept_half_copy(site, name)
         plan += Plan(losses=tuple(describe_lost_registration(name, host) for host in dead_hosts))
 
         # The schedules of the volume, and of its group if that becomes empty, end with the volume.
@@ -128,6 +130,14 @@ def _list_emptied_names(
     if not any(volume.has_pair for _, volume in replicas):  # the peer may have a volume of the same name
         names -= {key for key, each in schedules if each.site != config.serial}
     return tuple(sorted(names.intersection(key for key, _ in schedules)))
+
+
+def _plan_kept_half_copy(site: InspectedSite, name: str) -> Plan:
+    text = (
+        f"{site.facts.name} loses its record that the data of volume {name} is from a copy that never finished, and"
+        " would back it up if you added the store again"
+    )
+    return Plan(losses=(Loss(LossKind.DATA, name, text),))
 
 
 def _plan_schedule_ends(catalog: Catalog, names: Sequence[str]) -> Plan:
