@@ -15,7 +15,7 @@ from target.backup.model.protocol import (
     RecoveryPoint,
 )
 from target.backup.model.requests import FIRST_SOURCE
-from target.backup.source.job import MAX_TRANSFERS_PER_VAULT, BackupJob
+from target.backup.source.job import MAX_TRANSFERS_PER_VAULT, BackupJob, KeptPointRequest
 from target.backup.source.linked_trackers import LinkedTrackers
 from target.backup.source.newer_backups import find_newer
 from target.backup.source.provenance import (
@@ -26,7 +26,7 @@ from target.backup.vault.service import VaultService
 from target.backup.vault.settings import load_settings
 from target.catalog.catalog import BackupSchedule
 from target.management.execution.backups import Backups
-from target.management.execution.context import Context
+from target.management.execution.context import Context, require_trusted_link, step
 from target.management.execution.jobs import Work
 from target.management.execution.scheduled_job import MAX_TURNS, update_jobs
 from target.management.reconcile.shared_catalog import SharedCatalog
@@ -85,7 +85,20 @@ class BackupService(Backups):
         """Create a job, which shares its limits with the others that use the same vault."""
         shared = ((job.turns, job.slots) for job in self._jobs.values() if job.schedule.token == schedule.token)
         turns, slots = next(shared, (asyncio.Semaphore(MAX_TURNS), asyncio.Semaphore(MAX_TRANSFERS_PER_VAULT)))
-        return BackupJob(self._array, self._tasks, name, schedule, turns, slots, self._marks, self._peer_trackers)
+        return BackupJob(
+            self._array,
+            self._tasks,
+            name,
+            schedule,
+            turns,
+            slots,
+            self._marks,
+            self._peer_trackers,
+            self._fetch_kept_point,
+        )
+
+    async def _fetch_kept_point(self, request: KeptPointRequest) -> str:
+        return await self._new_context("a backup").peer.run(_find_kept_point, request)
 
     def list_jobs(self) -> Mapping[str, BackupJob]:
         """Return the jobs of the backups that the catalog has now, by name."""
@@ -144,3 +157,10 @@ def get_backups(context: Context) -> BackupService:
     backups = context.scheduler.backups
     assert isinstance(backups, BackupService)
     return backups
+
+
+@step("backup.kept_point", is_read_only=True)
+async def _find_kept_point(context: Context, request: KeptPointRequest) -> str:
+    require_trusted_link(context.array)
+    job = get_backups(context).list_jobs().get(request.name)
+    return "" if job is None else job.find_kept_point(request)

@@ -1,5 +1,6 @@
 """The modules of this feature that define functions with ``@handles``, ``@step`` or ``@intent``. [IO]"""
 
+from target.backup import service
 from target.backup.commands import restore, schedules, stored_points, vault_policy
 from target.backup.restore import damaged_volumes, in_place, new_volumes
 from target.backup.source import linked_trackers
@@ -10,6 +11,7 @@ BACKUP_MODULES = (
     flatten,
     in_place,
     linked_trackers,
+    service,
     new_volumes,
     restore,
     schedules,

@@ -1,13 +1,14 @@
 """The lineage of recovery points: which point continues which, and where the history of a volume breaks.
 
 The points of one unbroken history share a *line*. Before each transfer, the source continues the line whose last point
-its own data includes (:func:`find_continued`), or else starts a new one. The line and the WWID together are the
+its own data includes (:func:`continue_line`), or else starts a new one. The line and the WWID together are the
 *branch* of a volume in a point:
 
 - A new disk, a volume that was added again, a restore, and a takeover that is known to be stale change the WWID.
 - A rolled-back machine, an emptied local store, and a takeover that is stale without knowing it start a new line.
 - A takeover or a resync that loses only writes after the last point also changes the WWID, but keeps the branch.
-  So does the deletion of a pair, for a replica that is intact.
+  So does the deletion of a pair, for a replica that is intact. The WWID may change several times between points.
+- After a split brain, the branch of the kept site continues, whichever site sends the points (:func:`find_kept`).
 - A restore that keeps the WWID raises ``restored_at``, which is a third part of the branch.
 
 The last point of a branch is an *end*, which the vault holds. An end is *unresolved* if it may have data that the
@@ -16,17 +17,18 @@ later points lack by accident. ``latest`` does not pass such an end (:func:`choo
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from msgspec import field
 
 from storage_model.errors import UserError
 from storage_model.formats import Stored, Unsigned
-from storage_model.pair.record import derive_wwid
 from storage_model.pair.restored_wwid import is_restored_wwid
 from target.backup.model.protocol import Provenance, RecoveryPoint, Sender
 
 _MAX_NAMED_CANDIDATES = 4
+WwidHistories: TypeAlias = Mapping[str, Collection[str]]
+"""The WWIDs through which each local replica has kept its data (``storage_model.pair.wwid_history``), by volume."""
 
 
 class IntactStore(Stored, frozen=True):
@@ -34,7 +36,7 @@ class IntactStore(Stored, frozen=True):
 
     wwid: str
     former_wwid: str = ""
-    """The WWID under which it had that data until its pair was deleted, or ""."""
+    """Unused. A mark from 0.3.0 can still have it."""
 
 
 class Mark(Stored, frozen=True):
@@ -49,7 +51,7 @@ class Mark(Stored, frozen=True):
     doubted: frozenset[str] = frozenset()
     """The WWIDs under which a local replica has been inconsistent, failed or quarantined, and not in sync since."""
     inherited: frozenset[str] = frozenset()
-    """The new WWIDs under which the local replicas still have the data of the last point."""
+    """The new WWIDs under which the local replicas still have the data of the point ``accepted``."""
     intact: dict[str, IntactStore] = field(default_factory=dict)
     """The stores that were intact when they were last observed, by their IDs."""
 
@@ -66,11 +68,26 @@ class End(NamedTuple):
 # At the source
 
 
-def find_continued(points: Sequence[RecoveryPoint], mark: Mark, here: Sender) -> RecoveryPoint | None:
-    """Return the newest of ``points`` that is the last of its line, and whose data the site ``here`` has."""
+def _list_heads(points: Sequence[RecoveryPoint]) -> list[RecoveryPoint]:
+    """Return the last readable point of each line, oldest first."""
     heads = {each.provenance.line: each for each in points if each.volumes}
-    newest_first = (each for each in reversed(points) if heads.get(each.provenance.line) is each)
-    return next((each for each in newest_first if each.id != mark.rejected and _has_data(each, mark, here)), None)
+    return [each for each in points if heads.get(each.provenance.line) is each]
+
+
+def _find_continued(
+    points: Sequence[RecoveryPoint], mark: Mark, present: Provenance, histories: WwidHistories, *, is_split_brain: bool
+) -> RecoveryPoint | None:
+    """Return the last point of the line that the local data continues. That is normally the newest one that it has."""
+    # In a split brain, a connection to the peer has brought none of its writes.
+    here = replace(present.sender, peer_generation=0) if is_split_brain else present.sender
+    included = [each for each in _list_heads(points) if each.id != mark.rejected and _has_data(each, mark, here)]
+    if not included:
+        return None
+
+    # After a split brain, the newest point may be from the discarded site. The WWIDs show that.
+    *older, newest = included
+    own = [each for each in reversed(older) if each.id == mark.accepted or each.provenance.line == mark.line]
+    return max([newest, *own], key=lambda each: len(_list_unbroken(each, present, mark, histories)))
 
 
 def shows_rollback(points: Sequence[RecoveryPoint], mark: Mark, identity: str) -> bool:
@@ -104,14 +121,14 @@ def continue_line(
     points: Sequence[RecoveryPoint],
     mark: Mark,
     present: Provenance,
-    source_epochs: Mapping[str, Collection[int]],
-    serial: str,
+    histories: WwidHistories,
+    *,
+    is_split_brain: bool = False,
 ) -> tuple[Provenance, Mark]:
     """Decide which of the vault's ``points`` the next one continues. Return its provenance, and the updated ``mark``.
 
     A line is an unbroken history of points, and ``mark`` is this site's durable record of its place in one. ``present``
-    describes the local data, and has an unused name in ``line``. ``source_epochs`` has, by volume, epochs that have
-    kept the local replica's data. ``serial`` is the local array's.
+    describes the local data, and has an unused name in ``line``.
 
     There are three cases: the vault has no readable point; the local data includes the last point of no line, so a new
     line starts; or it includes such a point, and continues that line.
@@ -119,22 +136,16 @@ def continue_line(
     newest = next((each for each in reversed(points) if each.volumes), None)
     if newest is None:
         return replace(present, line=mark.line or present.line, number=mark.number + 1), mark
-    if (continued := find_continued(points, mark, present.sender)) is None:
+    if (continued := _find_continued(points, mark, present, histories, is_split_brain=is_split_brain)) is None:
         return replace(present, number=mark.number + 1), replace(mark, rejected=newest.id)
 
     last = continued.provenance
+    unbroken = _list_unbroken(continued, present, mark, histories)
     first_wwids = {}
-    inherited = set()
-    for volume in last.wwids.keys() & present.wwids.keys():
-        old = last.wwids[volume]
-        new = present.wwids[volume]
-        if _inherits_branch(volume, last, present, mark, source_epochs.get(volume, ()), serial):
-            inherited.add(new)
-
+    for volume, wwid in unbroken.items():
         # A branch, the unbroken history of one volume, is named after its first WWID. Record that one if it differs.
-        first = last.first_wwids.get(volume, old)
-        keeps_branch = new == old or new in inherited
-        if keeps_branch and first != new:
+        first = last.first_wwids.get(volume, last.wwids[volume])
+        if first != wwid:
             first_wwids[volume] = first
 
     number = max(mark.number, last.number) + 1
@@ -144,27 +155,62 @@ def continue_line(
         mark,
         accepted=continued.id,
         rejected=mark.rejected if continued is newest else newest.id,
-        doubted=mark.doubted & {*last.wwids.values(), *present.wwids.values()},
-        inherited=frozenset(inherited.difference(last.wwids.values())),
+        doubted=mark.doubted & {*last.wwids.values(), *present.wwids.values()}.union(*histories.values()),
+        inherited=frozenset(unbroken.values()).difference(last.wwids.values()),
     )
 
 
-def _inherits_branch(
-    volume: str, last: Provenance, present: Provenance, mark: Mark, source_epochs: Collection[int], serial: str
-) -> bool:
-    """Return True if ``volume`` has kept the data of the ``last`` point, although its WWID has changed since."""
-    old = last.wwids[volume]
-    new = present.wwids[volume]
-    if new in mark.inherited:
-        return True
+def _list_unbroken(point: RecoveryPoint, present: Provenance, mark: Mark, histories: WwidHistories) -> dict[str, str]:
+    """Return the present WWID of each volume that continues its branch in ``point``, whose line this site continues."""
+    inherited = mark.inherited if point.id == mark.accepted else frozenset()
+    kept = _list_kept(point, present.sender, mark, histories)
 
-    had_all_writes = last.sender.is_mirrored or last.sender.identity == present.sender.identity
-    if not had_all_writes or old in mark.doubted:
-        return False
+    unbroken = {}
+    for volume in point.provenance.wwids.keys() & present.wwids.keys():
+        wwid = present.wwids[volume]
+        own_wwids = {wwid} | set(histories.get(volume, ())).difference(mark.doubted)
+        if wwid == point.provenance.wwids[volume] or volume in kept or inherited & own_wwids:
+            unbroken[volume] = wwid
+    return unbroken
 
-    is_renewed = any(derive_wwid(old, epoch, serial) == new for epoch in source_epochs)
-    is_unpaired = IntactStore(new, old) in mark.intact.values()
-    return is_renewed or is_unpaired
+
+def _list_kept(point: RecoveryPoint, here: Sender, mark: Mark, histories: WwidHistories) -> set[str]:
+    """Return the volumes whose local replicas had all writes of ``point``, and have a history that reaches it."""
+    sender = point.provenance.sender
+    if not sender.is_mirrored and sender.identity != here.identity:
+        return set()
+    wwids = point.provenance.wwids.items()
+    return {volume for volume, wwid in wwids if wwid in histories.get(volume, ()) and wwid not in mark.doubted}
+
+
+def list_rivals(points: Sequence[RecoveryPoint], present: Provenance) -> list[RecoveryPoint]:
+    """Return the points of which a resync from the peer may have brought the data, oldest first.
+
+    They are the last points of their lines, since the replicas were last backed up in sync. The first point after the
+    resync settles the history, so there are none from then on.
+    """
+    mirrored = [position for position, each in enumerate(points) if each.provenance.sender.is_mirrored]
+    rivals = _list_heads(points[max(mirrored, default=0) :])
+    if rivals and rivals[-1].provenance.sender.is_mirrored and rivals[-1].provenance.wwids == present.wwids:
+        return []
+    return rivals
+
+
+def find_kept(rivals: Sequence[RecoveryPoint], mark: Mark, present: Provenance, histories: WwidHistories) -> str:
+    """Return the ID of the newest of ``rivals`` whose data this site has kept without a resync to it, or ""."""
+    here = present.sender
+    for point in reversed(rivals):
+        volumes = point.provenance.wwids.keys() & present.wwids.keys()
+        is_included = point.id != mark.rejected and _has_data(point, mark, here)
+        if is_included and volumes and volumes <= _list_kept(point, here, mark, histories):
+            return point.id
+    return ""
+
+
+def adopt_point(mark: Mark, point_id: str, present: Provenance) -> Mark:
+    """Return ``mark`` after a resync from a peer that has kept the point ``point_id``. This site's own line ends."""
+    rejected = "" if mark.rejected == point_id else mark.rejected
+    return replace(mark, line="", accepted=point_id, rejected=rejected, inherited=frozenset(present.wwids.values()))
 
 
 def list_newer(points: Sequence[RecoveryPoint], provenance: Provenance) -> list[RecoveryPoint]:

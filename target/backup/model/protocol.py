@@ -15,7 +15,7 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import BATCH_REGIONS, MAX_SCAN_REGIONS
 from target.api.command import CommandSpec, RequestT, ResultT
 from target.api.commands.schedule import NewerPoint, Promotion
-from target.catalog.settings import CommonSettings, Fence, ReadMode, VolumeSettings
+from target.catalog.settings import CommonSettings, Fence, VolumeSettings
 
 MAX_UNREADABLE_REGIONS = 1024
 """The most regions (64 MiB) of a volume that a backup lists as missing."""
@@ -293,7 +293,7 @@ WRITE = CommandSpec("write", WriteRequest, Done)
 COMMIT = CommandSpec("commit", PointRequest, RecoveryPoint)
 VERIFY = CommandSpec("verify", VerifyRequest, int)
 """Records the damage that it finds, and returns the first region that it has not verified."""
-LEASE = CommandSpec(ReadMode.LEASE, PointRequest, RecoveryPoint)
+LEASE = CommandSpec("lease", PointRequest, RecoveryPoint)
 """Keeps a point from expiring for five minutes, as each read does, and returns its current state."""
 HOLD = CommandSpec("hold", HoldRequest, RecoveryPoint)
 """Like LEASE, but durable. It lasts until RELEASE, or until the vault's administrator releases the point."""

@@ -5,15 +5,17 @@ import logging
 import math
 import secrets
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
 from storage_model.errors import UserError
+from storage_model.formats import Request
 from storage_model.options.copy_priority import CopyPriority
 from storage_model.options.sizes import format_bytes
 from storage_model.options.token import VaultToken
+from storage_model.pair.record import MIRRORED_STATES
 from storage_model.pair.replica_state import DataState
 from target.api.commands.schedule import NewerPoint, ScheduleKind, ScheduleStatus
 from target.array.array import Array
@@ -23,7 +25,7 @@ from target.backup.data_path.copier import Copier
 from target.backup.data_path.peer_tracking import PeerTrackers
 from target.backup.data_path.transfer import Upload
 from target.backup.data_path.transport import VaultClient
-from target.backup.model.lineage import Mark, continue_line, list_newer
+from target.backup.model.lineage import Mark, adopt_point, continue_line, find_kept, list_newer, list_rivals
 from target.backup.model.protocol import (
     LIST,
     Inventory,
@@ -38,7 +40,7 @@ from target.backup.source.provenance import (
     describe_data,
     end_line_if_emptied,
     is_damaged,
-    list_source_epochs,
+    list_wwid_histories,
     observe,
 )
 from target.catalog.catalog import BACKUP, BackupSchedule, name_entry
@@ -51,6 +53,7 @@ from target.management.execution.scheduled_job import (
     list_members,
     take_turn,
 )
+from target.replication.replica import divergence
 from target.runtime.background_tasks import RunningTasks
 from target.runtime.pacer import PacedJob
 
@@ -81,6 +84,14 @@ def describe_source(volume: ServedVolume) -> VolumeShape:
     return VolumeShape.of(volume.name if pair is None else pair.name, settings)
 
 
+class KeptPointRequest(Request, frozen=True):
+    """The points of the backup ``name`` whose data the peer may have kept, and the present WWIDs of its volumes."""
+
+    name: str
+    rivals: tuple[RecoveryPoint, ...]
+    wwids: dict[str, str]
+
+
 class BackupJob(ScheduledJob[BackupSchedule]):
     """The backups of one group. ``turns`` limits the queries of its vault, and ``slots`` the transfers."""
 
@@ -96,6 +107,7 @@ class BackupJob(ScheduledJob[BackupSchedule]):
         slots: asyncio.Semaphore,
         marks: Marks,
         peer_trackers: PeerTrackers,
+        fetch_kept_point: Callable[[KeptPointRequest], Awaitable[str]],
     ) -> None:
         super().__init__(array, tasks, name, schedule)
         self._status = replace(self._status, vault=schedule.vault)
@@ -105,6 +117,7 @@ class BackupJob(ScheduledJob[BackupSchedule]):
         """The limit on concurrent transfers to the vault."""
         self._marks = marks
         self._peer_trackers = peer_trackers
+        self._fetch_kept_point = fetch_kept_point
 
         self._copier: Copier | None = None
         self._is_requested = False
@@ -235,6 +248,7 @@ class BackupJob(ScheduledJob[BackupSchedule]):
         # the points, records the result in its mark.
         points = inventory.points
         self._note_damage(points)
+        await self._adopt_kept_point(points)
         provenance, mark = self._place(points)
         if self._status.is_active and provenance.wwids:
             self._marks.set(self.name, mark)
@@ -260,6 +274,39 @@ class BackupJob(ScheduledJob[BackupSchedule]):
         )
         return provenance
 
+    async def _adopt_kept_point(self, points: Sequence[RecoveryPoint]) -> None:
+        """Continue the peer's line if a resync has brought its data here.
+
+        A resync from the secondary site changes no role. This site then sends the backups, but only the peer has the
+        evidence of which point their data includes.
+        """
+        if not self._status.is_active or (present := self._describe_mirrored()) is None:
+            return
+        if not (rivals := list_rivals(points, present)) or not list_newer(points, self._place(points)[0]):
+            return
+
+        try:
+            point_id = await self._fetch_kept_point(KeptPointRequest(self.name, tuple(rivals), present.wwids))
+        except UserError:  # the link is down, or the peer has release 0.3.0; the point is then reported as newer
+            return
+        if point_id and self._describe_mirrored() is not None:
+            self._marks.set(self.name, adopt_point(self._marks.get(self.name), point_id, present))
+
+    def find_kept_point(self, request: KeptPointRequest) -> str:
+        """Return the ID of the point whose data this site has kept, and now shares with the peer, or ""."""
+        if (present := self._describe_mirrored()) is None or present.wwids != request.wwids:
+            return ""
+        members = find_served(self._array, self.name)
+        mark = observe(self._marks.get(self.name), members)
+        return find_kept(request.rivals, mark, present, list_wwid_histories(members))
+
+    def _describe_mirrored(self) -> Provenance | None:
+        """Return the provenance of the volumes if all are in sync or being resynced, and otherwise None."""
+        members = find_served(self._array, self.name)
+        if members and all(each.control and each.control.replica.state in MIRRORED_STATES for each in members):
+            return describe_data(self._array, self.name, members)
+        return None
+
     def _has_vault_clock_jumped(self, inventory: Inventory) -> bool:
         if self.inventory is None:
             return False
@@ -282,7 +329,8 @@ class BackupJob(ScheduledJob[BackupSchedule]):
         present = describe_data(self._array, self.name, members)
         present = replace(present, line=secrets.token_hex(8), restored_at=self.schedule.restored_at)
         mark = observe(self._marks.get(self.name), members)
-        return continue_line(points, mark, present, list_source_epochs(members), self._array.config.serial)
+        is_split_brain = any(divergence.is_split_brain(each.control.replica) for each in members if each.control)
+        return continue_line(points, mark, present, list_wwid_histories(members), is_split_brain=is_split_brain)
 
     def find_newer(self, inventory: Inventory) -> NewerPoint | None:
         """Return the last point of ``inventory`` that may have data which the volumes at this site lack."""
@@ -292,7 +340,9 @@ class BackupJob(ScheduledJob[BackupSchedule]):
 
         provenance, mark = self._place(points)
         states = {each.control.replica.current.data for each in members if each.control}
-        is_stale = DataState.STALE in states and not points[-1].provenance.sender.is_mirrored
+        sender = points[-1].provenance.sender
+        had_all_writes = sender.is_mirrored or sender.identity == provenance.sender.identity
+        is_stale = DataState.STALE in states and not had_all_writes
         if not self._status.is_active and (is_stale or any(is_damaged(each, mark) for each in members)):
             provenance = replace(provenance, line="")  # a takeover would change the WWIDs
 

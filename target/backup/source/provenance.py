@@ -11,13 +11,12 @@ from storage_model.errors import UserError
 from storage_model.formats import Stored
 from storage_model.pair.record import shorten_wwid
 from storage_model.pair.replica_state import DataState, compute_replica_state
-from storage_model.pair.restored_wwid import is_restored_wwid
-from storage_model.pair.states import PairRole, PairState, Side
+from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.wwid_history import get_wwid_history
 from target.array.array import Array
 from target.array.served_volume import ServedVolume
 from target.backup.model.lineage import IntactStore, Mark
 from target.backup.model.protocol import MAX_LACKING, Provenance, Sender
-from target.replication.replica.replica import Replica
 from target.snapshots.change_tracker import FullComparison
 from target.state.site_files import SiteFiles
 
@@ -82,19 +81,15 @@ def describe_data(array: Array, name: str, members: Sequence[ServedVolume]) -> P
     return Provenance(wwids=wwids, sender=sender, lacks=tuple(lacks[:MAX_LACKING]))
 
 
-def list_source_epochs(members: Sequence[ServedVolume]) -> dict[str, list[int]]:
-    """Return the latest epochs that are known to have kept the data of the local replica, by volume."""
-    epochs = {}
-    for volume in members:
-        if volume.control is None or (replica := volume.control.replica).role is not PairRole.P_VOL:
-            continue
-        epoch = replica.record.committed
-        was_complete = replica.record.was_in_sync or not epoch.superseded
-        if epoch.source is Side.P_VOL and was_complete and not epoch.is_half_copied:
-            # The selection of an arbiter follows a resync at once.
-            has_arbiter = replica.has_auto_failover and epoch.arbiter
-            epochs[volume.shared_name] = [epoch.epoch, epoch.epoch - 1] if has_arbiter else [epoch.epoch]
-    return epochs
+def list_wwid_histories(members: Sequence[ServedVolume]) -> dict[str, set[str]]:
+    """Return the WWIDs through which each local replica has kept its data, by volume."""
+    return {each.shared_name: _list_wwids(each) for each in members}
+
+
+def _list_wwids(volume: ServedVolume) -> set[str]:
+    if volume.control is None:
+        return set()
+    return set(map(shorten_wwid, get_wwid_history(volume.control.replica.record, volume.wwid)))
 
 
 def observe(mark: Mark, members: Sequence[ServedVolume]) -> Mark:
@@ -102,30 +97,23 @@ def observe(mark: Mark, members: Sequence[ServedVolume]) -> Mark:
     doubted = set(mark.doubted)
     intact = {}
     for volume in members:
+        wwid = shorten_wwid(volume.wwid)
+        if volume.has_foreign_writes or volume.backend.volume_id not in mark.intact:
+            doubted |= _list_wwids(volume) - {wwid}  # the pair's record may describe another store
+
         replica = None if volume.control is None else volume.control.replica
         if replica is None or replica.role is PairRole.SMPL:
             if volume.has_foreign_writes:  # no replica can repair them, so the next point starts a new line
                 mark = replace(mark, line="", accepted="")
         elif is_damaged(volume, mark):
-            doubted.add(shorten_wwid(volume.wwid))
+            doubted |= {wwid, *_list_wwids(volume)}
             continue
         elif replica.record.state is PairState.PAIR:
-            doubted.discard(shorten_wwid(volume.wwid))
+            doubted.discard(wwid)
 
         if replica is not None and not (volume.has_foreign_writes or volume.unit.is_restoring):
-            intact[volume.backend.volume_id] = _follow_wwid(mark.intact.get(volume.backend.volume_id), replica)
+            intact[volume.backend.volume_id] = IntactStore(wwid)
     return replace(mark, doubted=frozenset(doubted), intact=intact)
-
-
-def _follow_wwid(known: IntactStore | None, replica: Replica) -> IntactStore:
-    """Return the entry that follows ``known``. A replica gets its volume's own WWID only when its pair is deleted."""
-    wwid = shorten_wwid(replica.wwid)
-    if known is None:
-        return IntactStore(wwid)
-    if known.wwid == wwid:
-        return known
-    was_unpaired = replica.wwid == replica.identity.volume_id and not is_restored_wwid(replica.wwid)
-    return IntactStore(wwid, known.wwid if was_unpaired else "")
 
 
 def is_damaged(volume: ServedVolume, mark: Mark) -> bool:

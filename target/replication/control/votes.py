@@ -29,6 +29,7 @@ from storage_model.pair.record import (
 )
 from storage_model.pair.resync_image import is_resync_target
 from storage_model.pair.states import PairRole, PairState, Refusal
+from storage_model.pair.wwid_history import with_wwid_history
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.protocol.proposal_frames import Proposal, decode_dirty_bitmaps, encode_dirty_bitmaps
 from target.replication.control.pair import Pair
@@ -206,6 +207,9 @@ class Votes:
         def committed(records: RecordsByPair) -> RecordsByPair:
             dropped = {name: replace(records[name], prepared=None) for name in aborted}
             applied = {name: commit_epoch(records[name], value) for name, value in epochs.items()}
+            for name, record in applied.items():
+                identity = self._replicas[name].identity
+                applied[name] = with_wwid_history(records[name], record, identity.serial, identity.volume_id)
             if forced_at:
                 applied = {name: replace(record, forced_at=forced_at) for name, record in applied.items()}
             for name in applied.keys() & {*still_quarantined, *bad_sources}:

@@ -6,7 +6,6 @@ from itertools import count
 import pytest
 
 from storage_model.errors import UserError
-from storage_model.pair.record import derive_wwid
 from storage_model.pair.restored_wwid import make_restored_wwid
 from target.backup.model.lineage import Mark, check_continues, choose_latest, continue_line, list_newer
 from target.backup.model.policy import MAX_HOLDS, Policy, Rules
@@ -15,8 +14,8 @@ from target.catalog.periods import DAY_SECONDS
 from target.catalog.retention import Retention
 
 RESTORED = make_restored_wwid("5" * 32)
-EPOCH = 7
-SERIAL = "30096"
+RENEWED = "renewed"
+"""The WWID under which a replica has kept the data that it had as "w"."""
 _ids = map(str, count())
 
 
@@ -28,7 +27,8 @@ class Site:
 
     def place(self, points: list[RecoveryPoint]) -> Provenance:
         present = Provenance(next(_ids), wwids={"db": self.wwid}, sender=self.sender)
-        provenance, self.mark = continue_line(points, self.mark, present, {"db": [EPOCH]}, SERIAL)
+        histories = {"db": ("w", RENEWED)} if self.wwid == RENEWED else {}
+        provenance, self.mark = continue_line(points, self.mark, present, histories)
         return provenance
 
 
@@ -163,17 +163,33 @@ def test_takeover_that_is_stale_without_knowing_it_is_a_break_also_after_a_recon
 
 def test_takeover_that_is_known_to_be_stale_is_a_break(history: History) -> None:
     send_alone(history)
-    history.paris = Site(replace(history.paris.sender, peer_generation=11), derive_wwid("w", EPOCH, SERIAL))
+    history.paris = Site(replace(history.paris.sender, peer_generation=11), RENEWED)
     history.expect_break(history.paris, "alone")
 
 
 def test_takeover_that_loses_only_writes_after_the_last_point_is_no_break(history: History) -> None:
-    history.paris.wwid = derive_wwid("w", EPOCH, SERIAL)
+    history.paris.wwid = RENEWED
     history.expect_no_break(history.paris)
 
 
+def test_wwid_that_has_inherited_one_point_does_not_inherit_a_later_one(history: History) -> None:
+    history.paris.wwid = RENEWED
+    assert not history.list_newer(history.paris)
+    send_alone(history)
+    history.paris.sender = replace(history.paris.sender, peer_generation=11)
+    history.expect_break(history.paris, "alone")
+
+
+def test_kept_site_continues_its_own_line_although_the_discarded_site_has_sent_last(history: History) -> None:
+    send_alone(history)
+    history.send(history.paris, "discarded")
+    history.berlin.wwid = RENEWED
+    history.berlin.sender = replace(history.berlin.sender, peer_generation=21)
+    history.expect_break(history.berlin, "discarded")
+
+
 def test_takeover_of_a_damaged_replica_is_a_break(history: History) -> None:
-    history.paris = Site(history.paris.sender, derive_wwid("w", EPOCH, SERIAL), Mark(doubted=frozenset("w")))
+    history.paris = Site(history.paris.sender, RENEWED, Mark(doubted=frozenset("w")))
     history.expect_break(history.paris, "good")
 
 

@@ -123,7 +123,7 @@ async def test_forced_deletes_during_a_tiebreak_give_up_the_wwid_and_reconcile(p
         await site.do(PairVerb.DELETE, force=True)
         assert site.replica.wwid != WWID
     await pair.connect()
-    assert pair.a.replica.record == pair.b.replica.record
+    assert replace(pair.a.replica.record, wwid_history=()) == replace(pair.b.replica.record, wwid_history=())
     assert WWID not in (pair.a.replica.wwid, pair.b.replica.wwid)
     await pair.a.do(PairVerb.CREATE)
 
