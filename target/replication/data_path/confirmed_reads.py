@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, TypeVar
 from storage_model.pair.record import PairRefused
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.forward_frames import MAX_CONFIRM_EXTENTS, decode_extents, encode_extents
-from storage_model.protocol.link_frames import Answer, Frame, FrameType, confirm_refusal_frame
+from storage_model.protocol.link_frames import MAX_PAYLOAD_LENGTH, Answer, Frame, FrameType, confirm_refusal_frame
 from storage_model.volume import MediumFailure
 from target.replication.link.interface import LinkDown
 from target.replication.replica import local_disk
@@ -161,6 +161,7 @@ class ConfirmedReads:
 
         # The request queues behind this array's long writes, and the answer behind those of the peer.
         shortest_bytes = min(map(_LENGTH, batch.extents))
+        shortest_bytes = min(shortest_bytes, MAX_PAYLOAD_LENGTH)  # the range of GET LBA STATUS may not fit the field
         replica.hooks.on_confirm(shortest_bytes)
         frame = replica.make_frame(FrameType.CONFIRM, length_bytes=shortest_bytes, payload=payload)
         replica.link.send_request(frame, partial(self._on_reply, batch))
