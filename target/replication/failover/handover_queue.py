@@ -32,7 +32,7 @@ class HandoverQueue:
         await gather(*(self._work() for _ in range(min(len(self._waiting), MAX_CONCURRENT_HANDOVERS))))
 
         if count := sum(map(_is_in_sync, self._waiting)):
-            log.warning("stop: the handovers keep failing; the peer must take over %d groups by a tiebreak", count)
+            log.warning("stop: the handovers keep failing, so %d groups will fail over by a tiebreak", count)
 
     async def _work(self) -> None:
         while self._waiting and self._consecutive_failures < MAX_CONSECUTIVE_FAILURES:

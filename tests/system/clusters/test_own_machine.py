@@ -108,7 +108,7 @@ async def test_host_on_the_arrays_machine_writes_until_its_shutdown(machine: Nod
         udevadm wait --timeout=60 /dev/mapper/{wwid}
         mkfs.ext4 -q /dev/mapper/{wwid}
         echo '/dev/mapper/{wwid} /srv/shop ext4 _netdev 0 0' >>/etc/fstab
-        systemctl daemon-reload
+        systemctl enable remote-fs.target  # as the package's maintainer script does
         systemctl start srv-shop.mount
         systemd-run --remain-after-exit -p RequiresMountsFor=/srv/shop \\
             -p 'ExecStop=sh -c "sleep 10; echo last >/srv/shop/file; sync /srv/shop/file"' true

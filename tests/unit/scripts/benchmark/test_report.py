@@ -83,7 +83,14 @@ def test_each_table_names_the_commit_of_its_own_run() -> None:
     newer = [name for name, found in commits.items() if found == ["newer"]]
     assert newer == ["bench-timeline", "bench-background-work", "bench-background-costs"]
     newest = [name for name, found in commits.items() if found == ["newest"]]
-    assert newest == ["bench-postgresql", "bench-commits", "bench-snapshots", "bench-quorum-disk"]
+    assert newest == [
+        "bench-postgresql",
+        "bench-commits",
+        "bench-snapshots",
+        "bench-quorum-disk",
+        "bench-read-modes",
+        "bench-installation",
+    ]
     assert [name for name, found in commits.items() if not found] == ["bench-chart", "bench-environment"]
 
 

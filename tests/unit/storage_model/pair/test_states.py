@@ -84,7 +84,7 @@ def test_every_refusal_has_a_sense_code_of_its_own() -> None:
 def test_refusals_are_vendor_specific_and_not_ready_if_transient(refusal: Refusal) -> None:
     assert 0x80 <= refusal.asc_ascq >> 8 <= 0xFF  # SPC-4 4.5.2.1
     transient = {Refusal.PEER_UNREACHABLE, Refusal.IN_DOUBT, Refusal.NO_VOTE, Refusal.BUSY, Refusal.ISOLATED}
-    transient.add(Refusal.RESTORING)
+    transient |= {Refusal.RESTORING, Refusal.NO_SNAPSHOT}
     assert refusal.sense_key == (0x2 if refusal in transient else 0x5)
 
 
