@@ -4,6 +4,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from storage_model.errors import list_names
+from target.api.advice import Fix
 from target.api.health_report import Health, VolumeHealth
 from target.health.headline import add_headline
 from target.management.pair_control.access import PairAccess
@@ -28,11 +29,11 @@ def select_volumes(health: Health, selection: Iterable[str]) -> Health:
     names = {volume.name for volume in volumes}
 
     findings = []
-    hidden = _command_names(health.volumes) - _command_names(volumes)
+    shown = _command_names(volumes)
+    hidden = _command_names(health.volumes) - shown
     for finding in health.findings:
         if selected := tuple(name for name in finding.volumes if name in names):
-            # Omit the fixes for volumes that are not selected.
-            fixes = tuple(fix for fix in finding.fixes if hidden.isdisjoint(fix.operands))
+            fixes = tuple(fix for fix in finding.fixes if _is_shown(fix, shown, hidden))
             findings.append(replace(finding, subject=list_names(selected), volumes=selected, fixes=fixes))
         elif not finding.volumes:
             findings.append(finding)
@@ -43,6 +44,11 @@ def select_volumes(health: Health, selection: Iterable[str]) -> Health:
     return add_headline(
         Health(findings=tuple(findings), sites=health.sites, volumes=volumes, schedules=schedules, clusters=clusters)
     )
+
+
+def _is_shown(fix: Fix, shown: set[str], hidden: set[str]) -> bool:
+    """Return False for a fix that concerns only volumes that are not selected."""
+    return bool(fix.operands & shown) or not fix.operands & hidden
 
 
 def _command_names(volumes: Iterable[VolumeHealth]) -> set[str]:
