@@ -75,6 +75,9 @@ class RecordingPair(FakePair):
         self.is_quorum = is_quorum
         self.requests: list[Any] = []
 
+    def check_deletion(self, request: Any) -> None:
+        pass
+
     async def keep_mismatches(self, request: Any) -> None:
         pass
 

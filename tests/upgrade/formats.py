@@ -45,7 +45,7 @@ NUMBERS = {
 }
 
 _AREAS = {
-    r"storage_model\.formats\.Request$": ("link",),
+    r"storage_model\.formats(\.Request)?$": ("link",),
     r"target\.command_line": (),
     r"storage_model\.(standards|options\.(?!token)|formats)|target\.(cli|iscsi|runtime|testing|scsi\.(?!unit))": (),
     r"target\.ceph": ("ceph",),

@@ -64,7 +64,10 @@ def check_can_become_writable(units: list[PairUnit], option: str) -> None:
 
 
 async def check_can_delete(pairs: PairAccess, units: list[PairUnit]) -> None:
-    """Raise UserError if a replica is half-copied. Only its pair records that, so backups would resume without it."""
+    """Raise UserError if a replica is half-copied. Only its pair records that, so backups would resume without it.
+
+    The array refuses that for its own replica in any case. This check also covers a dry run, and the peer's replica.
+    """
     usage = await pairs.fetch_usage(units)
     for status in (unit.status for unit in units):
         sites = {status.sites.of(status.serial): usage.local}

@@ -420,6 +420,12 @@ class PairControl:
         """Raise PairRefused if the CREATE ``request`` would overwrite a volume that has data or other hosts."""
         await check_overwrite(list(self.group.pairs.values()) if request.group else [self.pair], request, requester)
 
+    def check_deletion(self, request: PairRequest) -> None:
+        """Raise PairRefused if the DELETE ``request`` would discard the record of a half-copied replica."""
+        replicas = self.group.replicas.values() if request.group else [self.replica]
+        if any(map(divergence.is_half_copied, replicas)):
+            raise PairRefused(Refusal.HALF_COPIED)
+
     async def keep_mismatches(self, request: PairRequest) -> None:
         """Take a snapshot of each replica whose mismatches ``request`` would overwrite. Raises PairRefused."""
         await self.group.requests.keep_mismatches(self.replica.identity.name, request)

@@ -7,7 +7,7 @@ unflushed writes from the image, exactly as it would from the suspended replica.
 """
 
 import logging
-from asyncio import Lock, create_task
+from asyncio import Lock, Task, create_task, wait
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -229,6 +229,7 @@ class ResyncImages:
         self._wait_for = wait_for
         self._lock = Lock()  # held from the choice of images until the records name them; taken after the write gates
         self._is_sweep_due = False
+        self._mismatch_creations: dict[Replica, Task[int]] = {}
         self._restore = ImageRestore(replicas, snapshots, tasks, on_restored, self._start_sweep)
 
     def start(self, replica: Replica) -> None:
@@ -381,7 +382,14 @@ class ResyncImages:
             if replica.record.committed.epoch != epoch:  # a claim may have started a resync
                 raise UserError("the pair has changed", fix="see pairvol status")
 
+        # A claim can overtake a repair. Both need the same snapshot, so the later one waits for the earlier one's.
+        if (running := self._mismatch_creations.get(replica)) is not None:
+            with suppress(TimeoutError):
+                await self._wait_for(create_task(wait([running])), seconds)
+            return _has_mismatch_snapshot(replica, self._snapshots)
+
         creation = create_task(self._snapshots.create([identity.volume_name], identity.name, name, check=check_epoch))
+        self._mismatch_creations[replica] = creation
         try:
             await self._wait_for(creation, seconds)
         except (TimeoutError, UserError, VolumeError) as error:
@@ -390,6 +398,7 @@ class ResyncImages:
             return False
         finally:
             creation.cancel()
+            del self._mismatch_creations[replica]
 
         log.warning(
             "pair %s: a resync is about to overwrite a mismatch; snapshot %s has the old data. Read it with pairvol"

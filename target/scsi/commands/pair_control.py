@@ -159,6 +159,8 @@ async def request_change(lu: LogicalUnit, command: PairControlOut, claim: ITNexu
 
     if claim is not None:
         return await _request_with_claim(lu, pair, request, claim)
+    if request.verb is PairVerb.DELETE:
+        pair.check_deletion(request)
     if request.is_repair and PairOption.OVERWRITE not in command.options:
         await pair.keep_mismatches(request)
     with _refusing_if_isolated(lu):

@@ -308,6 +308,10 @@ class PairCoordinator(UnitCoordinator, Protocol):
         """Raise ``PairRefused`` if the CREATE ``request`` would overwrite a volume that has data or other hosts."""
         ...
 
+    def check_deletion(self, request: PairRequest) -> None:
+        """Raise ``PairRefused`` if the DELETE ``request`` would discard the record of a half-copied replica."""
+        ...
+
     async def keep_mismatches(self, request: PairRequest) -> None:
         """Take a snapshot of each replica whose mismatches ``request`` would overwrite. Raises ``PairRefused``."""
         ...

@@ -968,6 +968,8 @@ async def half_copy_is_backed_up_only_after_its_restore(world: World) -> None:
 async def half_copy_loses_its_pair_only_after_it_is_accepted(world: World) -> None:
     await _take_over_half_copy(world, "--active-passive")
     await expect_loss(world, "volume remove solo", "a copy that never finished", "paris")
+    with patch("target.cli.commands.cci.pairs.check_can_delete"):  # as on a host that reaches only the portal
+        assert "never finished" in (await world.pairvol("cci pairsplit -S solo --force", "paris")).error
 
     await world.must("volume accept solo", "paris")
     assert "never finished" not in await world.must("volume remove solo --dry-run", "paris")

@@ -135,6 +135,15 @@ async def test_repair_is_refused_while_the_snapshot_of_its_target_fails(
     await pair.until(PairState.PAIR)
 
 
+async def test_claim_that_overtakes_a_repair_shares_its_snapshot(pair: Pair) -> None:
+    await find_mismatch(pair)
+    images = pair.b.control.group.replicas.images
+    assert images is not None
+
+    assert all(await asyncio.gather(images.keep_mismatch(pair.b.replica), images.keep_mismatch(pair.b.replica)))
+    assert len(pair.b.array.snapshots.table.list_records()) == 1
+
+
 async def test_peer_of_the_previous_release_takes_its_snapshot_in_the_commit(pair: Pair) -> None:
     await find_mismatch(pair)
     with (
