@@ -17,12 +17,12 @@ NOT_FOR_SCRATCH_ARRAYS = """
 LOADED_BY_CONFIGURATION = {
     f"target.{name}"
     for name in """
-        emulator.control.http_control cli.check cli.command_advice cli.spelling events.mqtt iscsi.tracing
-        emulator.checks.observer management.services.web.server
+        emulator.control.http_control cli.check cli.command_advice command_line.spelling events.mqtt iscsi.tracing
+        cli.paths.commands emulator.checks.observer management.services.web.server
         replication.witness.etcd replication.witness.member
     """.split()
 }
-"""Modules that an option or a setting loads when it takes effect, and those that explain a usage error."""
+"""Modules that an option or a setting loads when it takes effect, and those for usage errors or client commands."""
 
 _PRINT_MODULES_WHEN_READY = """
 import gc, os, sys
