@@ -172,8 +172,8 @@ async def test_inherited_cluster_gets_automatic_failover_only_by_command(
     sites.unpack(RETIRED_VERSION)
     sites.use_code(retired_code)
     await sites.start()
-    for volume in ("db 1M --active-passive", "q1 1M --quorum", "q2 1M --quorum"):
-        await sites.run(berlin, f"volume add {volume} --group shop")
+    for volume in ("db 1M", "q1 1M --quorum", "q2 1M --quorum"):
+        await sites.run(berlin, f"volume add {volume} --active-passive --group shop")
 
     for code in (previous_code, ROOT):
         await sites.stop()
