@@ -36,7 +36,8 @@ def mount(volume: Path, group: int = FS_GROUP) -> None:
 async def test_next_pod_keeps_the_replica_and_its_snapshots(tmp_path: Path) -> None:
     sites = ManagedSites(tmp_path)
     berlin = sites.berlin
-    berlin.installed_command = sys.executable, "-m", "target", "serve"  # a new process, which inherits the groups
+    # Not through the fork server, because the array must inherit the groups.
+    berlin.installed_command = "env", sys.executable, "-m", "target", "serve"
     berlin.state.mkdir()
     mount(berlin.state)
 
