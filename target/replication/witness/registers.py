@@ -419,7 +419,9 @@ class WitnessRegisters:
             self._failed_polls = self._failed_polls + 1
             self._last_error = str(error)
             if self._failed_polls == WITNESS_MAX_FAILED_POLLS:
-                log.warning("the witness cannot be used: %s; if an array fails now, host I/O may block", error)
+                # A site may have no witness on purpose, and health reports a volume that needs one.
+                level = logging.WARNING if self.is_configured else logging.INFO
+                log.log(level, "the witness cannot be used: %s; if an array fails now, host I/O may block", error)
             if self._failed_polls >= WITNESS_MAX_FAILED_POLLS:
                 self._trust = WitnessTrust.UNKNOWN
                 # The peer may win meanwhile, and then needs time to restore its claims.

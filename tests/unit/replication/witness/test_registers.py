@@ -150,8 +150,16 @@ async def test_full_witness_is_unusable_even_though_it_can_be_read(enrolled: boo
     assert await array.poll() and not array.registers.unusable_reason
 
 
+async def test_site_without_a_witness_logs_no_warning(caplog: pytest.LogCaptureFixture) -> None:
+    array = Array(Store(PEER))
+    array.store.drops_requests = True
+    await array.poll(3)
+    assert caplog.messages == []
+
+
 async def test_witness_that_returns_empty_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     array = Array(Store(PEER))
+    array.registers.set_endpoints(frozenset({"https://192.0.2.9:2379"}))
     assert await array.poll() and await array.poll()
     array.store.drops_requests = True
     array.is_linked = False
