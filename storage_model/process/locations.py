@@ -12,6 +12,8 @@ ADMIN_SOCKET = "admin.sock"
 """The Unix socket on which the array serves the HTTP API to local administrators."""
 ISCSI_SOCKET = "iscsi.sock"
 """The Unix socket on which it accepts their iSCSI sessions, for ``pairvol cci`` and ``pairvol fault``."""
+SYSTEM_USER = "pairvol"
+"""The user of the array's system service."""
 SYSTEM_STATE_DIR = Path("/var/lib/pairvol")
 LOCK_FILE = "lock"
 """The file that an array locks, because NFS cannot lock directories. It names the configuration file, if any."""

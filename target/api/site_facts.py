@@ -11,8 +11,11 @@ from storage_model.formats import Message
 from storage_model.release import Release
 from storage_model.site_names import name_site
 from target.api.advice import Advice, Fix
-from target.api.commands.schedule import ScheduleStatus
+from target.api.schedule_status import ScheduleStatus
 from target.api.verification import Verification
+
+SLOW_WRITE_SECONDS = 10.0
+"""The age from which a pending write is slow, and the time for which a host must have such writes to be reported."""
 
 
 class Service(StrEnum):
@@ -107,7 +110,7 @@ class WriteState(StrEnum):
     REJECTED = "rejected"
     """The same, but for longer."""
     STALLED = "stalled"
-    """The host keeps having writes that are pending for many seconds."""
+    """The host keeps having writes that are pending for ``SLOW_WRITE_SECONDS``."""
 
 
 class HostWrites(Message, frozen=True):

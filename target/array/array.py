@@ -18,7 +18,7 @@ from target.array.health_source import HealthSource
 from target.array.portals import list_portals_for_peer
 from target.array.remote_sites import RemoteSites
 from target.array.report import build_array_report
-from target.array.snapshots.restore import Restores
+from target.array.restore import Restores
 from target.array.storage import Storage
 from target.array.verify_schedule import VerifySchedule
 from target.array.volumes import ServedVolumes

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
-from target.api.commands.schedule import ScheduleStatus
+from target.api.schedule_status import ScheduleStatus
 from target.api.site_facts import CatalogProblem, Conflict, VaultFacts
 from target.array.volumes import ServedVolumes
 from target.catalog.catalog import Catalog

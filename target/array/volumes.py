@@ -37,7 +37,7 @@ from target.array.served_volume import (
     make_throttle,
     open_store,
 )
-from target.array.snapshots.services import SnapshotServices
+from target.array.snapshot_services import SnapshotServices
 from target.array.storage import Storage
 from target.array.store_identity import StoreIdentity
 from target.array.store_stamps import StoreStamps

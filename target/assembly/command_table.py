@@ -21,9 +21,10 @@ from target.management.commands import (
     site,
     snapshot_schedules,
     snapshots,
+    volume_facts,
     witness,
 )
-from target.management.commands.volume import accept, add, facts, grow, image_import, move, remove
+from target.management.commands.volume import accept, add, grow, image_import, move, remove
 from target.management.commands.volume import set as volume_set
 from target.management.execution import context
 from target.management.execution.context import CommandHandler, Handlers, Intent, Operation, Step
@@ -37,7 +38,7 @@ _MODULES = (
     configuration,
     context,
     exports,
-    facts,
+    volume_facts,
     credentials,
     grow,
     health,

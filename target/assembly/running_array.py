@@ -36,7 +36,7 @@ DEFERRED_MODULES = (
     "target.assembly.command_table",
     "target.array.backing_point",
     "target.array.served_pair",
-    "target.array.snapshots.pairs",
+    "target.array.restore_pairs",
     "target.array.peer",
     "target.replication.witness.signing_key",
 )

@@ -6,8 +6,8 @@ from functools import partial
 
 from storage_model.options.address import Address
 from target.api.commands.credentials import Credential, CredentialKind
-from target.api.commands.schedule import NewerPoint, ScheduleStatus
 from target.api.progress import Progress
+from target.api.schedule_status import NewerPoint, ScheduleStatus
 from target.array.array import Array
 from target.array.reload import Reloader
 from target.backup.model.lineage import shows_rollback

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from storage_model.errors import UserError
+from storage_model.process.locations import SYSTEM_USER
 
 UNITS = Path(__file__).with_name("units")
 INSTALLED_UNITS = Path("/usr/local/lib/systemd/system")
@@ -81,7 +82,7 @@ class SystemService:
 
 
 ARRAY_SERVICE = SystemService(
-    "pairvol", helper_units=("pairvol-paths.path", "pairvol-paths.target", "pairvol-paths.service")
+    SYSTEM_USER, helper_units=("pairvol-paths.path", "pairvol-paths.target", "pairvol-paths.service")
 )
 WITNESS_SERVICE = SystemService("pairvol-witness")
 SHIM_SERVICE = SystemService("pairvol-shim", has_state=False, helper_units=("pairvol-login.service",))

@@ -32,8 +32,8 @@ from storage_model.protocol.hello_frames import HOST_REPORTS_VERSION, VERSIONS
 from storage_model.protocol.pair_status import HostService, PairStatus
 from storage_model.release import Release
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, describe_lost_regions
-from target.api.commands.schedule import ScheduleKind
 from target.api.health_report import Health, Kind
+from target.api.schedule_status import ScheduleKind
 from target.api.site_facts import (
     AccessFacts,
     CauseKind,
@@ -56,9 +56,9 @@ from target.api.site_facts import (
 from target.array.array import Array
 from target.array.offline_volumes import OfflineCause
 from target.array.quorum_hosts import list_quorum_hosts
+from target.array.restore_sources import find_unfinished
 from target.array.served_volume import ServedVolume
-from target.array.snapshots.exports import SnapshotExports
-from target.array.snapshots.sources import find_unfinished
+from target.array.snapshot_exports import SnapshotExports
 from target.configuration.volumes import Pending, VolumeConfig
 from target.health.evaluate import PeriodicEvaluation, evaluate_health
 from target.health.events import HealthEvents

@@ -8,14 +8,12 @@ from dataclasses import dataclass
 from math import inf
 
 from storage_model.standards.scsi_cdb import OperationCode
-from target.api.site_facts import HostWrites, WriteState
+from target.api.site_facts import SLOW_WRITE_SECONDS, HostWrites, WriteState
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.task import PEER_NEXUS
 
 REJECTION_SECONDS = 20.0
 """How long all writes of a host must be rejected before that is reported. A longer pause ends the series."""
-SLOW_WRITE_SECONDS = 10.0
-"""The age from which a pending write is slow, and the time for which a host must have such writes to be reported."""
 
 _WRITES = frozenset({OperationCode.WRITE_6, OperationCode.WRITE_10, OperationCode.WRITE_12, OperationCode.WRITE_16})
 """Other commands that write, such as UNMAP and EXTENDED COPY, can take long on a healthy volume."""

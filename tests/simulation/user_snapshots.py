@@ -13,7 +13,7 @@ from storage_model.errors import UserError
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
 from target.array.array import Array
-from target.array.snapshots.operations import create_snapshot, delete_snapshot
+from target.array.snapshot_operations import create_snapshot, delete_snapshot
 from tests.simulation.arrays import SimulatedArray
 from tests.simulation.disks import list_numbers
 from tests.simulation.features import DATA

@@ -26,8 +26,8 @@ from storage_model.options.broker import FORBIDDEN_KEY
 from storage_model.pair import timeouts
 from storage_model.pair.states import TRANSITIONS, PairVerb, Refusal
 from storage_model.site_names import SiteNames
-from target.api.commands.schedule import ScheduleKind, ScheduleStatus
 from target.api.health_report import ClusterHealth, NodeHealth, ScheduleSummary
+from target.api.schedule_status import ScheduleKind, ScheduleStatus
 from target.cli.table import load_commands
 from target.command_line.command import Command
 from target.configuration.config import list_sections

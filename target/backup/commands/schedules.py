@@ -10,10 +10,11 @@ from msgspec.structs import asdict
 from storage_model.errors import UserError, list_names
 from storage_model.options.sizes import parse_copy_rate
 from storage_model.options.token import VaultToken
-from target.api.commands.schedule import ScheduleKind, ScheduleResult
+from target.api.commands.schedule import ScheduleResult
 from target.api.plan import Loss, LossKind, Plan
 from target.api.progress import Progress
-from target.array.snapshots.operations import check_consistent
+from target.api.schedule_status import ScheduleKind
+from target.array.snapshot_operations import check_consistent
 from target.backup.data_path.transport import VaultClient
 from target.backup.lookup import check_backup_name, connect, explain_no_backup, is_own_vault, require_vault
 from target.backup.model.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
@@ -46,7 +47,7 @@ from target.management.commands.snapshot_schedules import (
     parse_timing,
 )
 from target.management.commands.snapshots import report_while
-from target.management.commands.volume.facts import open_volume
+from target.management.commands.volume_facts import open_volume
 from target.management.execution.context import Context, handles, step
 from target.management.execution.scheduled_job import find_served, list_members
 

@@ -8,8 +8,9 @@ from dataclasses import replace
 
 from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes, parse_size
-from target.api.commands.schedule import ScheduleKind, ScheduleResult
+from target.api.commands.schedule import ScheduleResult
 from target.api.plan import Loss, LossKind, Plan
+from target.api.schedule_status import ScheduleKind
 from target.backup.lookup import explain_no_backup, require_vault
 from target.backup.model.policy import MAX_HOLDS, Rules
 from target.backup.model.protocol import RecoveryPoint

@@ -14,7 +14,7 @@ from storage_model.formats import Message, Request, Unsigned
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import BATCH_REGIONS, MAX_SCAN_REGIONS
 from target.api.command import CommandSpec, RequestT, ResultT
-from target.api.commands.schedule import NewerPoint, Promotion
+from target.api.schedule_status import NewerPoint, Promotion
 from target.catalog.settings import CommonSettings, Fence, VolumeSettings
 
 MAX_UNREADABLE_REGIONS = 1024

@@ -32,7 +32,6 @@ from target.catalog.settings import Mode
 from target.configuration.site_record import DefaultStore, Store
 from target.configuration.volumes import VolumeConfig
 from target.management.commands.volume.accept import list_snapshot_losses
-from target.management.commands.volume.facts import open_volume
 from target.management.commands.volume.new_store import (
     check_new_file,
     choose_new_store,
@@ -41,6 +40,7 @@ from target.management.commands.volume.new_store import (
     is_store_intact,
     switch_store,
 )
+from target.management.commands.volume_facts import open_volume
 from target.management.execution.context import Context, Wait, step
 from target.management.reconcile.site_volume import find_store
 from target.management.reconcile.stores import list_overwrite_losses

@@ -27,7 +27,7 @@ from target.api.commands.snapshot import SnapshotInfo
 from target.api.plan import Loss, LossKind, Plan, SpaceNeed
 from target.api.progress import Progress
 from target.array.array import Array
-from target.array.snapshots.sources import SnapshotSource, UnfinishedPoint, list_unfinished
+from target.array.restore_sources import SnapshotSource, UnfinishedPoint, list_unfinished
 from target.backup.data_path.copier import Copier, measure_data
 from target.backup.data_path.images import VaultImage, VolumeImage
 from target.backup.data_path.overwrite import measure_point_restore
@@ -66,7 +66,7 @@ from target.management.commands.restore import (
     run_restore,
 )
 from target.management.commands.snapshots import list_space_needs, report_while
-from target.management.commands.volume.facts import open_volume
+from target.management.commands.volume_facts import open_volume
 from target.management.execution.context import Context, intent
 from target.management.execution.space import list_store_needs
 from target.replication.resync.images import describe_inconsistency

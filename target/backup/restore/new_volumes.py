@@ -52,8 +52,8 @@ from target.configuration.volumes import Pending, PointUse, SourcePoint, check_n
 from target.management.commands.catalog_change import CatalogChange
 from target.management.commands.snapshots import report_while
 from target.management.commands.volume.add import choose_local_lun, describe_result, plan_inherited_hosts
-from target.management.commands.volume.facts import inspect_sites, open_volume
 from target.management.commands.volume.grouping import find_group_fence, plan_inherited_backups
+from target.management.commands.volume_facts import inspect_sites, open_volume
 from target.management.execution.context import Context, Wait, intent
 from target.management.execution.space import list_store_needs
 from target.management.reconcile.site_volume import SiteVolume, abandon_restored, create_volumes, show_restored

@@ -17,10 +17,10 @@ from storage_model.options.sizes import format_bytes
 from storage_model.options.token import VaultToken
 from storage_model.pair.record import MIRRORED_STATES
 from storage_model.pair.replica_state import DataState
-from target.api.commands.schedule import NewerPoint, ScheduleKind, ScheduleStatus
+from target.api.schedule_status import NewerPoint, ScheduleKind, ScheduleStatus
 from target.array.array import Array
 from target.array.served_volume import ServedVolume, make_throttle
-from target.array.snapshots.operations import check_consistent
+from target.array.snapshot_operations import check_consistent
 from target.backup.data_path.copier import Copier
 from target.backup.data_path.peer_tracking import PeerTrackers
 from target.backup.data_path.transfer import Upload

@@ -4,8 +4,8 @@ import asyncio
 from contextlib import suppress
 
 from storage_model.errors import UserError, list_names
-from target.api.commands.schedule import NewerPoint
 from target.api.plan import Plan
+from target.api.schedule_status import NewerPoint
 from target.backup.model.protocol import LIST, Inventory, ListRequest, RecoveryPoint, VaultAccess
 from target.backup.source.job import BackupJob
 from target.backup.vault.vault import Vault

@@ -21,7 +21,7 @@ from target.array.served_volume import ServedVolume
 from target.catalog.groups import Group
 from target.configuration.volumes import PointUse, SourcePoint
 from target.management.commands.snapshots import report_while
-from target.management.commands.volume.facts import open_volume
+from target.management.commands.volume_facts import open_volume
 from target.management.execution.context import Context, handles
 from target.replication.data_path.holes import is_hole
 from target.runtime.pacer import PacedJob

@@ -13,7 +13,7 @@ from storage_model.options.token import VaultToken
 from storage_model.process.locations import SECRETS_DIRECTORY, VAULT_DIRECTORY
 from storage_model.volume import VolumeError
 from target.api.command import CommandSpec, RequestT, ResultT
-from target.api.commands.schedule import ScheduleKind, ScheduleStatus
+from target.api.schedule_status import ScheduleKind, ScheduleStatus
 from target.api.site_facts import AbandonedRestore, DamagedBackup, VaultFacts
 from target.array.array import Array
 from target.array.reload import Reloader

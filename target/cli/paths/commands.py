@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UserError
+from storage_model.process.locations import SYSTEM_STATE_DIR, SYSTEM_USER
 from target.api.command import DRY_RUN
 from target.api.commands.configuration import POOL_PREFIX, RELOAD, STORE_SET
 from target.api.commands.stores import VOLUME_MOVE, is_url
@@ -19,15 +20,14 @@ from target.cli.paths.grants import Installation, granted_for_command, granted_f
 from target.cli.paths.hiding import advise_filters
 from target.cli.paths.needs import Need, list_ceph_needs
 from target.cli.paths.permissions import PathUse, ServiceAccount
-from target.cli.systemd import ARRAY_SERVICE
 from target.command_line.command import print_error
 from target.volumes.block_device import find_stable_path, is_block_device
 
 
 def find_installation(state_dir: Path, *, is_new: bool = False) -> Installation | None:
     """Return the installation if this is root, and the array on ``state_dir`` runs as the service or ``is_new``."""
-    account = ServiceAccount.find(ARRAY_SERVICE.name)
-    if account is None or os.geteuid() != 0 or os.path.realpath(state_dir) != os.path.realpath(ARRAY_SERVICE.state_dir):
+    account = ServiceAccount.find(SYSTEM_USER)
+    if account is None or os.geteuid() != 0 or os.path.realpath(state_dir) != os.path.realpath(SYSTEM_STATE_DIR):
         return None
     is_service = is_new or (state_dir.exists() and state_dir.stat().st_uid == account.uid)
     return Installation(account) if is_service else None

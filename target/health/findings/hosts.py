@@ -5,9 +5,8 @@ from fnmatch import fnmatchcase
 
 from target.api.advice import Fix
 from target.api.health_report import Finding, Kind
-from target.api.site_facts import AccessFacts, Service, SiteFacts, VolumeFacts, WriteState
+from target.api.site_facts import SLOW_WRITE_SECONDS, AccessFacts, Service, SiteFacts, VolumeFacts, WriteState
 from target.health.findings.volume_view import VolumeView
-from target.health.write_watch import SLOW_WRITE_SECONDS
 
 
 def check_writes(view: VolumeView) -> Iterator[Finding]:

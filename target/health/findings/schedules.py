@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from storage_model.errors import list_names
 from target.api.advice import Fix, advise
-from target.api.commands.schedule import ScheduleKind, ScheduleStatus
 from target.api.health_report import Finding, Kind, ScheduleSummary, suggest_backup_repair
 from target.api.plan import LossKind
+from target.api.schedule_status import ScheduleKind, ScheduleStatus
 from target.api.site_facts import AbandonedRestore, DamagedBackup, SiteFacts, VaultFacts
 from target.catalog.periods import format_age, format_interval
 

@@ -9,9 +9,9 @@ from storage_model.protocol.pair_json import sides_needing_force
 from storage_model.protocol.pair_status import HostService, ImageState, PairStatus, StatusFlag
 from target.api.advice import TAKEOVER, Fix, advise
 from target.api.commands.hosts import advise_reattach
-from target.api.commands.schedule import ScheduleKind
 from target.api.health_report import DELETED_FILE_FIX, Finding, Kind, Level
 from target.api.plan import Loss, LossKind
+from target.api.schedule_status import ScheduleKind
 from target.api.site_facts import CauseKind, DiskState, Service, VolumeFacts
 from target.health.findings.volume_view import VolumeView
 from target.management.pair_control.group_advice import find_resync_tear

@@ -5,7 +5,7 @@ from contextlib import suppress
 from storage_model.errors import UserError
 from target.api.commands.snapshot import SNAPSHOT_RESTORE
 from target.management.commands.snapshots import has_snapshot, name_for_peer
-from target.management.commands.volume.facts import VolumeRequest, inspect_site
+from target.management.commands.volume_facts import VolumeRequest, inspect_site
 from target.management.execution.context import Context
 
 

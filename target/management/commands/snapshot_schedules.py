@@ -10,15 +10,15 @@ from storage_model.snapshot import MAX_RETAINED_SNAPSHOTS, SnapshotKind
 from target.api.commands.schedule import (
     SNAPSHOT_SCHEDULE,
     SNAPSHOT_SCHEDULES,
-    ScheduleKind,
     ScheduleList,
     ScheduleRequest,
     ScheduleResult,
 )
 from target.api.commands.snapshot import SnapshotListRequest
 from target.api.plan import Loss, LossKind, Plan
+from target.api.schedule_status import ScheduleKind
 from target.array.served_volume import ServedVolume
-from target.array.snapshots.operations import find_volumes
+from target.array.snapshot_operations import find_volumes
 from target.catalog.catalog import SCHEDULE, BackupSchedule, Catalog, Schedule, SnapshotSchedule, name_entry
 from target.catalog.periods import (
     DAY_SECONDS,

@@ -30,14 +30,14 @@ from target.api.commands.snapshot import (
 from target.api.plan import Loss, LossKind, Plan, SpaceNeed
 from target.api.progress import Progress
 from target.array.array import Array
-from target.array.snapshots.operations import (
+from target.array.restore_pairs import is_left_behind
+from target.array.snapshot_operations import (
     check_creation,
     check_deletion,
     create_snapshot,
     delete_snapshot,
     find_volumes,
 )
-from target.array.snapshots.pairs import is_left_behind
 from target.configuration.volumes import check_name, check_snapshot_name
 from target.management.execution.context import PROGRESS_SECONDS, Context, PeerUnavailable, Site, Step, handles, step
 

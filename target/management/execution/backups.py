@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from storage_model.options.address import Address
-from target.api.commands.schedule import NewerPoint, ScheduleStatus
+from target.api.schedule_status import NewerPoint, ScheduleStatus
 from target.management.execution.jobs import Work
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ from typing import Any, Generic, TypeVar
 from storage_model.errors import PairvolError, UserError
 from storage_model.pair.states import PairRole
 from storage_model.volume import VolumeError
-from target.api.commands.schedule import ScheduleKind, ScheduleStatus
+from target.api.schedule_status import ScheduleKind, ScheduleStatus
 from target.array.array import Array
 from target.array.served_volume import ServedVolume
 from target.catalog.catalog import BackupSchedule, SnapshotSchedule

@@ -10,11 +10,11 @@ from typing import TypeAlias
 
 from storage_model.errors import UserError
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
-from target.api.commands.schedule import ScheduleKind, ScheduleStatus
 from target.api.commands.snapshot import SnapshotInfo
+from target.api.schedule_status import ScheduleKind, ScheduleStatus
 from target.array.array import Array
 from target.array.served_volume import ServedVolume
-from target.array.snapshots.operations import take_snapshot
+from target.array.snapshot_operations import take_snapshot
 from target.catalog.catalog import SCHEDULE, SnapshotSchedule, name_entry
 from target.configuration.rules import list_held
 from target.management.execution.backups import Backups

@@ -25,9 +25,9 @@ from target.api.commands.volumes import VOLUME_ADD, VolumeAddRequest
 from target.api.health_report import Level
 from target.api.plan import LossKind
 from target.array.array import Array
-from target.array.snapshots.operations import create_snapshot, delete_snapshot, find_snapshot
-from target.array.snapshots.pairs import RestoredPairs
-from target.array.snapshots.restore import Restore
+from target.array.restore import Restore
+from target.array.restore_pairs import RestoredPairs
+from target.array.snapshot_operations import create_snapshot, delete_snapshot, find_snapshot
 from target.catalog.settings import Mode
 from target.management.commands.restore import _find_peer_effects
 from target.management.commands.snapshots import list_abort_losses

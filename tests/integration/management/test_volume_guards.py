@@ -25,7 +25,7 @@ from target.configuration.derivation import Sources, derive_config, keep_closed
 from target.configuration.schema import Document
 from target.health.monitor import HealthMonitor
 from target.iscsi.access import NOBODY
-from target.management.commands.volume.facts import open_volume
+from target.management.commands.volume_facts import open_volume
 from target.management.execution import context, space
 from target.snapshots.file_store import SideFileDirectory
 from target.state.site_files import SiteFiles

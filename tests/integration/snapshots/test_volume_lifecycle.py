@@ -20,7 +20,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
 from target.array.array import Array
 from target.array.backends import is_stalled
-from target.array.snapshots.operations import create_snapshot
+from target.array.snapshot_operations import create_snapshot
 from target.cli.check import check_start
 from target.health.monitor import HealthMonitor
 from target.scsi.unit.background_operation import BackgroundOperation

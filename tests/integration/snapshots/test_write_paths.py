@@ -113,7 +113,7 @@ async def test_manual_snapshot_returns_only_the_reserve_to_a_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_using_reserve: bool
 ) -> None:
     monkeypatch.setattr("target.snapshots.file_store._MEASUREMENT_SECONDS", 0)
-    monkeypatch.setattr("target.array.snapshots.services.WRITE_ROOM_BYTES", len(NEW))
+    monkeypatch.setattr("target.array.snapshot_services.WRITE_ROOM_BYTES", len(NEW))
     async with running(tmp_path, FILE + OTHER) as array:
         other = array.units[1].volume
         await other.write(0, OLD)

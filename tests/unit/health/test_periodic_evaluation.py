@@ -7,7 +7,7 @@ import pytest
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
-from target.api.commands.schedule import ScheduleKind, ScheduleStatus
+from target.api.schedule_status import ScheduleKind, ScheduleStatus
 from target.api.site_facts import CertificateFacts, LinkFacts, Service, SiteFacts, VolumeFacts
 from target.health.evaluate import PeriodicEvaluation, evaluate_health
 from tests.support.health import P_VOL

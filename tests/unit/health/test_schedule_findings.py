@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from target.api.commands.schedule import ScheduleKind, ScheduleStatus
 from target.api.health_report import Health, Kind
+from target.api.schedule_status import ScheduleKind, ScheduleStatus
 from target.api.site_facts import DamagedBackup, FileSystemFacts, SiteFacts, VaultFacts
 from target.health.evaluate import evaluate_health
 

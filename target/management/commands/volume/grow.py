@@ -19,7 +19,7 @@ from target.api.progress import Progress
 from target.api.site_facts import name_volume
 from target.configuration.pair_parameters import check_sizes
 from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
-from target.management.commands.volume.facts import open_volume
+from target.management.commands.volume_facts import open_volume
 from target.management.execution.context import Context, Site, Wait, handles, step
 from target.management.execution.space import list_store_needs
 from target.management.reconcile.site_volume import SiteVolume

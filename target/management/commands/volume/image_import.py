@@ -17,8 +17,8 @@ from target.api.progress import Progress
 from target.catalog.settings import Mode, VolumeSettings
 from target.management.commands.snapshots import report_while
 from target.management.commands.volume import add
-from target.management.commands.volume.facts import inspect_sites, open_volume
 from target.management.commands.volume.grouping import plan_new_group
+from target.management.commands.volume_facts import inspect_sites, open_volume
 from target.management.execution.context import Context, handles
 from target.volumes.companion_files import delete_volume_file, is_placeholder, is_taken
 from target.volumes.disk_content import DiskContent

@@ -23,7 +23,7 @@ from target.api.commands.pair import UsageRequest
 from target.api.commands.stores import VOLUME_MOVE, VolumeMoveRequest, VolumeMoveResult
 from target.api.plan import Loss, LossKind, Plan, SpaceNeed
 from target.array.backends import is_stalled
-from target.array.snapshots.sources import find_unfinished
+from target.array.restore_sources import find_unfinished
 from target.configuration.config import ArrayConfig
 from target.configuration.pairs import PairConfig
 from target.configuration.site_record import DefaultStore, Store
@@ -34,7 +34,6 @@ from target.management.commands.volume.accept import (
     list_replica_losses,
     list_snapshot_losses,
 )
-from target.management.commands.volume.facts import VolumeRequest, measure_data, open_volume
 from target.management.commands.volume.new_store import (
     check_new_file,
     choose_new_store,
@@ -44,6 +43,7 @@ from target.management.commands.volume.new_store import (
     switch_store,
 )
 from target.management.commands.volume.relocation import try_relocate
+from target.management.commands.volume_facts import VolumeRequest, measure_data, open_volume
 from target.management.execution.context import Context, Site, Wait, handles, intent, require_trusted_link, step
 from target.management.execution.space import list_store_needs
 from target.management.pair_control.group_advice import find_resync_tear

@@ -21,7 +21,7 @@ from target.management.commands.volume.accept import (
     adopt_store,
     renew_wwid,
 )
-from target.management.commands.volume.facts import open_volume
+from target.management.commands.volume_facts import open_volume
 from target.management.execution.context import Context
 from target.management.reconcile.site_volume import SiteVolume
 from target.management.reconcile.stores import (

@@ -2,7 +2,7 @@
 
 import time
 
-from target.management.commands.volume.facts import open_volume
+from target.management.commands.volume_facts import open_volume
 from target.management.execution.context import Context
 from target.replication.replica import peer_requests
 

@@ -18,7 +18,7 @@ from target.configuration.site_record import Store
 from target.configuration.volume_files import check_not_reserved
 from target.configuration.volumes import VolumeConfig
 from target.management.commands.volume.accept import find_cause
-from target.management.commands.volume.facts import open_volume
+from target.management.commands.volume_facts import open_volume
 from target.management.execution.context import Context
 from target.management.reconcile.site_volume import find_store
 from target.volumes.companion_files import KEY_SUFFIX, REGION_MAP_SUFFIX, SIDE_DIRECTORY_SUFFIX

@@ -25,7 +25,7 @@ from target.ceph.rbd_volume import RbdVolume
 from target.configuration.volumes import Pending
 from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
 from target.management.commands.volume.accept import list_snapshot_losses
-from target.management.commands.volume.facts import (
+from target.management.commands.volume_facts import (
     InspectedSite,
     VolumeRequest,
     VolumeSurvey,

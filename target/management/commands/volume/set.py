@@ -23,17 +23,6 @@ from target.configuration.volumes import check_name
 from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
 from target.management.commands.snapshots import list_space_needs
 from target.management.commands.volume import add
-from target.management.commands.volume.facts import (
-    InspectedSite,
-    VolumeRequest,
-    VolumeSurvey,
-    check_is_managed,
-    describe_lost_registration,
-    inspect_sites,
-    list_dead_hosts,
-    list_replicas,
-    open_volume,
-)
 from target.management.commands.volume.grouping import (
     apply_request,
     check_peer_has_settings,
@@ -48,6 +37,17 @@ from target.management.commands.volume.remove import (
     plan_absent_peer,
     plan_removal,
     unpair,
+)
+from target.management.commands.volume_facts import (
+    InspectedSite,
+    VolumeRequest,
+    VolumeSurvey,
+    check_is_managed,
+    describe_lost_registration,
+    inspect_sites,
+    list_dead_hosts,
+    list_replicas,
+    open_volume,
 )
 from target.management.execution.context import Context, handles, step
 from target.management.execution.space import measure_allocation

@@ -22,7 +22,7 @@ from storage_model.pair.restored_wwid import make_restored_wwid
 from storage_model.snapshot import SnapshotRecord
 from storage_model.volume import VolumeError
 from target.api.progress import Progress
-from target.array.snapshots.sources import (
+from target.array.restore_sources import (
     ListChanges,
     RemoteSource,
     RestoreProgress,
@@ -37,7 +37,7 @@ from target.replication.replica import record_changes
 from target.volumes.volume_identity import generate_volume_id
 
 if TYPE_CHECKING:
-    from target.array.snapshots.pairs import RestoredPairs
+    from target.array.restore_pairs import RestoredPairs
     from target.replication.control.control import PairControl
 
 log = logging.getLogger("pairvol.snapshot")
@@ -258,7 +258,7 @@ class Restores:
 
     def find_pairs(self, volumes: Sequence[str]) -> RestoredPairs:
         """Return the pairs that a restore of ``volumes`` affects. Raises UserError."""
-        from target.array.snapshots.pairs import RestoredPairs  # see import_deferred_modules
+        from target.array.restore_pairs import RestoredPairs  # see import_deferred_modules
 
         restored = self._volumes.list_controls(volumes)
         if len({id(each.group) for each in restored}) > 1:

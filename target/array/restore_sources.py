@@ -1,4 +1,4 @@
-"""The sources of a restore, as ``target.array.snapshots.restore`` drives them. [IO]
+"""The sources of a restore, as ``target.array.restore`` drives them. [IO]
 
 A snapshot is one kind of source, and a recovery point (``target.backup.restore.point_source``) the other.
 """

@@ -12,7 +12,7 @@ from storage_model.volume import VolumeError
 from target.array.served_volume import (
     ServedVolume,
 )
-from target.array.snapshots.exports import SnapshotExports
+from target.array.snapshot_exports import SnapshotExports
 from target.array.storage import Storage
 from target.iscsi.access import AccessRule
 from target.runtime.background_tasks import BackgroundTasks, RunningTasks
