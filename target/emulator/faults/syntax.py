@@ -66,7 +66,8 @@ def parse_fault(text: str, where: str, lun: int | None = None) -> Fault:
     try:
         options = _split_options(fields)
         fault = _parse_effect(",".join((first, *fields)), first, options)
-        fault = replace(fault, match=_parse_match(fault, options, lun), schedule=_parse_schedule(fault, options))
+        match = _parse_match(fault, first, options, lun)
+        fault = replace(fault, match=match, schedule=_parse_schedule(fault, options))
         return _parse_error(fault, options)
     except UserError as error:
         raise error.within(where) from None
@@ -176,8 +177,8 @@ def parse_portal(text: str) -> str:
     return format_address(address)
 
 
-def _parse_match(fault: Fault, options: Mapping[str, str], lun: int | None) -> Match:
-    """Narrow the match of ``fault`` to the requests that the options select."""
+def _parse_match(fault: Fault, kind: str, options: Mapping[str, str], lun: int | None) -> Match:
+    """Narrow the match of ``fault`` to the requests that the options select. ``kind`` names it in errors."""
     if "blocks" in options and "lba" not in options:
         raise UserError("blocks requires lba, the first block of the range")
     blocks = None
@@ -188,7 +189,7 @@ def _parse_match(fault: Fault, options: Mapping[str, str], lun: int | None) -> M
     # Each name in on=A+B is narrowed separately, so that one that could never fire is rejected instead of ignored.
     types = frozenset[RequestType]()
     for name in (options.get("on") or _default_on(fault)).split("+"):
-        selected = _select_for_effect(fault, name.strip())
+        selected = _select_for_effect(fault, kind, name.strip())
         if "page" in options:
             selected = _narrow(selected, requests.WITH_PAGE, "page", name)
         if blocks is not None:
@@ -209,7 +210,7 @@ def _parse_match(fault: Fault, options: Mapping[str, str], lun: int | None) -> M
     return Match(types, blocks, host, port, lun, page)
 
 
-def _select_for_effect(fault: Fault, name: str) -> frozenset[RequestType]:
+def _select_for_effect(fault: Fault, kind: str, name: str) -> frozenset[RequestType]:
     """Return the requests of ``on=name`` to which the effect of ``fault`` can apply. Raises UserError."""
     selected = select_requests(name)
     is_reply = fault.effect is Effect.REPLY
@@ -219,7 +220,7 @@ def _select_for_effect(fault: Fault, name: str) -> frozenset[RequestType]:
                 f"reply cannot be combined with on={name}, which is pairvol's own pair control",
                 fix="use another operation code, or an unused service action (CDB byte 1), as in on=0xC0/0x1E",
             )
-        return _narrow(selected, fault.match.types, "reply" if is_reply else fault.text.partition(",")[0], name)
+        return _narrow(selected, fault.match.types, "reply" if is_reply else kind, name)
 
     # Only a reply can stand in for a command that the array does not implement.
     if not is_reply:
