@@ -1,6 +1,6 @@
 """Build the source archive and the wheel of the last commit, test each in a clean environment, and put them in dist/.
 
-A release needs a clean checkout, a dated changelog entry and frozen formats. Nothing is tagged or uploaded.
+A release needs a clean checkout, its version, a dated changelog entry and frozen formats. Nothing is uploaded.
 """
 
 import argparse
@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from storage_model.process.version import COMMIT_FILE, RELEASE, RELEASE_MARK
+from storage_model.process.version import IS_RELEASED, RELEASE
 from target.testing.harness.processes import ROOT
 
 PACKAGE_VARIABLE = "PAIRVOL_TEST_PACKAGE"
@@ -27,6 +27,8 @@ def find_obstacles(checkout: Path) -> Iterator[str]:
     """Yield each reason why ``checkout`` cannot be released, with its fix."""
     if subprocess.check_output(["git", "status", "--porcelain", "--untracked-files=normal"], cwd=checkout):
         yield "the checkout has uncommitted changes, which the build omits; commit or remove them"
+    if not IS_RELEASED:
+        yield "this is a development version; set IS_RELEASED in storage_model/process/version.py"
     newest_entry = re.search(r"^## .*", (checkout / "CHANGELOG.md").read_text(encoding="utf-8"), re.MULTILINE)
     if not newest_entry or not re.fullmatch(rf"## \[{re.escape(RELEASE)}\] - \d{{4}}-\d\d-\d\d", newest_entry[0]):
         yield f"CHANGELOG.md does not start with a dated entry; change its heading to: ## [{RELEASE}] - YYYY-MM-DD"
@@ -34,14 +36,11 @@ def find_obstacles(checkout: Path) -> Iterator[str]:
         yield f"the formats are not frozen; run python -m {_FREEZE_MODULE}, and commit the result"
 
 
-def export_commit(checkout: Path, destination: Path, *, is_release: bool) -> None:
-    """Write the files of the last commit to a new directory. With ``is_release``, they have the plain version."""
+def _export_commit(checkout: Path, destination: Path) -> None:
+    """Write the files of the last commit to a new directory."""
     destination.mkdir()
     archive = subprocess.check_output(["git", "-c", "tar.umask=022", "archive", "HEAD"], cwd=checkout)
     subprocess.run(["tar", "--extract", "--file=-"], input=archive, cwd=destination, check=True)
-    if is_release:
-        commit_file = destination / COMMIT_FILE.relative_to(ROOT)
-        commit_file.write_text(f"{commit_file.read_text().strip()} {RELEASE_MARK}\n")
 
 
 def _build(source: Path, directory: Path) -> list[Path]:
@@ -66,7 +65,7 @@ def _release(*, is_trial: bool) -> None:
     if obstacles and not is_trial:
         sys.exit(2)
     with TemporaryDirectory(prefix="pairvol.") as scratch:
-        export_commit(ROOT, source := Path(scratch, "source"), is_release=not is_trial)
+        _export_commit(ROOT, source := Path(scratch, "source"))
         packages = _build(source, Path(scratch, "dist"))
         for package in packages:
             if package.suffix == ".whl" or not is_trial:  # the wheel was built from the archive, so it covers both
@@ -79,7 +78,7 @@ def _release(*, is_trial: bool) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/release", description=__doc__)
-    parser.add_argument("--trial", action="store_true", help="build a development version, which needs none of that")
+    parser.add_argument("--trial", action="store_true", help="build any commit, and test only the wheel")
     try:
         _release(is_trial=parser.parse_args().trial)
     except subprocess.CalledProcessError as error:

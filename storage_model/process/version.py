@@ -1,7 +1,7 @@
 """The version of pairvol, such as ``0.4.0`` or ``0.4.0.dev0+20261228.g750b35c5e0a1``. [IO]
 
-Only a build by ``scripts/release`` has the plain number. Any other is a development version, which names the coming
-release and its own commit. Installers sort it before that release.
+A release has the plain number, however it was obtained. Between releases, the version names the coming release and its
+own commit, and installers sort it before that release.
 
 ``git archive`` and the build (``scripts/packaging/build_hook.py``) write the commit into ``commit.txt``. In a checkout
 or an editable install, that file is still a template, and importing this module runs git. Commands whose start time
@@ -12,10 +12,10 @@ import subprocess
 from pathlib import Path
 
 RELEASE = "0.4.0"
+IS_RELEASED = False
+"""True if this source is ``RELEASE`` itself, and False while that is in development."""
 PREVIOUS_RELEASE = "0.3.0"
 """The only release from which this one upgrades."""
-RELEASE_MARK = "release"
-"""The word that ``scripts/release`` appends to the commit in ``commit.txt``."""
 COMMIT_FILE = Path(__file__).resolve().with_name("commit.txt")
 _ROOT = COMMIT_FILE.parents[2]
 _HASH_DIGITS = 12
@@ -31,10 +31,7 @@ def _run_git(*arguments: str) -> str:
 
 
 def _find_commit() -> str:
-    """Return "DATE HASH", or "" if the commit is unknown.
-
-    "dirty" follows if tracked files have changed since, and ``RELEASE_MARK`` in a release.
-    """
+    """Return "DATE HASH", or "" if the commit is unknown. "dirty" follows if tracked files have changed since."""
     try:
         recorded = COMMIT_FILE.read_text(encoding="ascii").strip()
         if not recorded.startswith("$Format"):
@@ -46,12 +43,14 @@ def _find_commit() -> str:
 
 
 def _format_version(commit: str) -> str:
-    match commit.split():
-        case [_, _, mark] if mark == RELEASE_MARK:
-            return RELEASE
-        case [date, digits, *dirty]:
-            return ".".join([f"{RELEASE}.dev0+{date.replace('-', '')}", f"g{digits[:_HASH_DIGITS]}", *dirty])
-    return f"{RELEASE}.dev0+unknown"
+    if not commit:
+        return RELEASE if IS_RELEASED else f"{RELEASE}.dev0+unknown"
+
+    date, digits, *dirty = commit.split()
+    origin = ".".join([date.replace("-", ""), f"g{digits[:_HASH_DIGITS]}", *dirty])
+    if not IS_RELEASED:
+        return f"{RELEASE}.dev0+{origin}"
+    return f"{RELEASE}+{origin}" if dirty else RELEASE
 
 
 COMMIT = _find_commit()

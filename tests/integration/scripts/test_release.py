@@ -7,12 +7,18 @@ from pathlib import Path
 import pytest
 
 from scripts.packaging import release
-from storage_model.process.version import RELEASE
+from storage_model.process.version import IS_RELEASED, RELEASE
+from target.testing.harness.processes import ROOT
 
 DATED = f"## [{RELEASE}] - 2030-01-02\n"
 FREEZE = "tests/upgrade/freeze.py"
 READY = {"CHANGELOG.md": f"# Changelog\n\n{DATED}", FREEZE: "", "tests/__init__.py": "", ".gitignore": "__pycache__"}
 """A checkout whose stand-in for the freeze command reports that the formats are frozen."""
+
+
+@pytest.fixture(autouse=True)
+def _released(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(release, "IS_RELEASED", True)
 
 
 @pytest.fixture
@@ -33,6 +39,19 @@ def commit(tmp_path: Path, require_tool: Callable[[str], str]) -> Callable[[dict
 def test_ready_checkout_has_no_obstacle(commit, tmp_path: Path) -> None:
     commit(READY)
     assert list(release.find_obstacles(tmp_path)) == []
+
+
+def test_development_version_is_an_obstacle(commit, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    commit(READY)
+    monkeypatch.setattr(release, "IS_RELEASED", False)
+    (obstacle,) = release.find_obstacles(tmp_path)
+    assert "IS_RELEASED" in obstacle
+
+
+def test_version_agrees_with_the_changelog() -> None:
+    lines = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8").splitlines()
+    newest_entry = next(line for line in lines if line.startswith("## "))
+    assert newest_entry.startswith(f"## [{RELEASE}] - " if IS_RELEASED else "## [Unreleased]")
 
 
 @pytest.mark.parametrize("name", ["tests/__init__.py", "untracked"])

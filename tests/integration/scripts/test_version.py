@@ -1,6 +1,7 @@
 """A development version identifies the commit, however the code was obtained. A release has the plain number."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -12,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from scripts.packaging.release import export_commit
 from storage_model.process.version import COMMIT_FILE, RELEASE
 from target.testing.harness.processes import ROOT
 from tests.system.debian_root import NOT_SOURCE
@@ -39,12 +39,18 @@ def find_version(directory: Path) -> str:
     return run(directory, sys.executable, "-m", "target", "--version").split()[-1]
 
 
+def set_released(checkout: Path, *, is_released: bool) -> None:
+    module = checkout / "storage_model/process/version.py"
+    module.write_text(re.sub(r"IS_RELEASED = \w+", f"IS_RELEASED = {is_released}", module.read_text()))
+
+
 @pytest.fixture
 def clone(tmp_path: Path, require_tool: Callable[[str], str]) -> tuple[Path, str]:
-    """A shallow clone without tags of a copy of this source, and its version."""
+    """A shallow clone without tags of a copy of this source in development, and its version."""
     ignored = shutil.ignore_patterns(*NOT_SOURCE, "*.xz")
     origin = shutil.copytree(ROOT, tmp_path / "origin", ignore=ignored, symlinks=True)
     (origin / COMMIT_FILE.relative_to(ROOT)).write_text("$Format:%cs %H$\n")  # this source may be an archive
+    set_released(origin, is_released=False)
     run(origin, require_tool("git"), "init")
     commit(origin)
     version = commit(origin)
@@ -65,12 +71,18 @@ def test_checkout_and_its_archive_report_the_commit(clone: tuple[Path, str]) -> 
     assert find_version(checkout) == f"{RELEASE}.dev0+unknown"
 
 
-def test_only_the_export_for_a_release_has_the_plain_version(clone: tuple[Path, str], tmp_path: Path) -> None:
+def test_unchanged_release_has_the_plain_version_without_a_tag_or_git(clone: tuple[Path, str]) -> None:
     checkout, version = clone
-    export_commit(checkout, tmp_path / "trial", is_release=False)
-    export_commit(checkout, tmp_path / "release", is_release=True)
-    assert find_version(tmp_path / "release") == RELEASE
-    assert find_version(tmp_path / "trial") == find_version(checkout) == version
+    set_released(checkout, is_released=True)
+    assert find_version(checkout) == f"{version.replace('.dev0', '')}.dirty"
+
+    commit(checkout)
+    assert find_version(checkout) == RELEASE
+
+    run(checkout, "git", "archive", "--prefix=archive/", "--output=../archive.tar", "HEAD")
+    run(checkout, "tar", "-xf", "../archive.tar")
+    shutil.rmtree(checkout / ".git")
+    assert find_version(checkout) == find_version(checkout / "archive") == RELEASE
 
 
 def test_wheel_and_sdist_keep_the_commit_and_an_editable_install_follows_it(
