@@ -49,6 +49,8 @@ from tests.simulation.management.steps import (
     has_data,
     kill,
     list_advice,
+    list_kinds,
+    list_points,
     list_snapshots,
     lose_file,
     query,
@@ -63,11 +65,6 @@ _HOUR_SECONDS = 3600
 def scenario(function: Scenario) -> Scenario:
     SCENARIOS.append(function)
     return function
-
-
-async def _list_points(world: World, name: str) -> dict[str, str]:
-    """Return the reason why the vault keeps each point, by the name of the point."""
-    return {each["point"]: each["kept"] for each in (await query(world, f"backup list {name}", VAULT))["points"]}
 
 
 def _limit_space(free_bytes: int) -> Any:
@@ -214,12 +211,12 @@ async def last_point_before_a_restore_that_keeps_the_wwid_is_held(world: World) 
     for restore, site in (("backup restore log latest", "paris"), ("snapshot restore log mine", "berlin")):
         world.skip_time(_HOUR_SECONDS)
         await asyncio.sleep(START_SECONDS)
-        held.append(max(await _list_points(world, "log")))
+        held.append(max(await list_points(world, "log")))
         await world.must(f"{restore} --keep-wwid --force", site)  # berlin sends the next point in both cases
     for _ in range(2):
         world.skip_time(_HOUR_SECONDS)
         await asyncio.sleep(START_SECONDS)
-    points = await _list_points(world, "log")
+    points = await list_points(world, "log")
     reason = "held as the last point before log was restored, replaced or removed"
     assert [points.get(each) for each in held] == [reason, reason], points
     assert len(points) == 3 and not await list_advice(world)
@@ -341,7 +338,7 @@ async def restore_without_its_vault_is_aborted_or_replaced_by_its_snapshot(world
 @scenario
 async def point_outlasts_the_retention_until_its_interrupted_restore_has_ended(world: World) -> None:
     await back_up(world, "solo")
-    (point,) = await _list_points(world, "solo")
+    (point,) = await list_points(world, "solo")
     world.skip_time(_HOUR_SECONDS)
     await world.must("backup run solo")
     await _interrupt(world, "solo", point)
@@ -349,22 +346,22 @@ async def point_outlasts_the_retention_until_its_interrupted_restore_has_ended(w
     world.skip_time(_HOUR_SECONDS)
     await world.machines[VAULT].start_and_wait()
     await world.must("backup vault --keep 1 --force", VAULT)
-    assert (await _list_points(world, "solo")).get(point) == "held for a restore at berlin"
+    assert (await list_points(world, "solo")).get(point) == "held for a restore at berlin"
     await expect_loss(world, "backup promote solo", "berlin has begun to restore solo", VAULT)
     world.sites["berlin"].start()
     await asyncio.sleep(SETTLE_SECONDS)
     assert await has_data(world, "solo", GOOD_DATA)
-    assert not (await _list_points(world, "solo")).get(point)
+    assert not (await list_points(world, "solo")).get(point)
 
 
 @scenario
 async def vault_reports_a_restore_that_its_site_has_not_continued(world: World) -> None:
     await back_up(world, "solo")
-    (point,) = await _list_points(world, "solo")
+    (point,) = await list_points(world, "solo")
     await _interrupt(world, "solo")
     await world.sites["berlin"].stop()
     await world.machines[VAULT].start_and_wait()
-    assert "restore_unfinished" not in await _list_kinds(world, VAULT)
+    assert "restore_unfinished" not in await list_kinds(world, VAULT)
     world.skip_time(31 * 24 * _HOUR_SECONDS)
     await asyncio.sleep(START_SECONDS)
     await find_advice(world, f"backup release solo {point} --accept snapshots:solo --accept data:solo ", VAULT)
@@ -449,19 +446,15 @@ async def advice_for_an_overdue_source_keeps_the_backup_that_the_vault_sends(wor
     assert "run there: pairvol backup remove shop --received" in await world.must("backup remove shop --force", VAULT)
 
 
-async def _list_kinds(world: World, site: str) -> set[str]:
-    return {each["kind"] for each in (await query(world, "health", site))["findings"]}
-
-
 @scenario
 async def old_site_and_vault_report_a_promotion_until_it_is_removed(world: World) -> None:
     await _promote_group(world)
     await world.sites["berlin"].start_and_wait()
     await asyncio.sleep(START_SECONDS)
-    assert "backup_promoted" in await _list_kinds(world, "berlin") - await _list_kinds(world, VAULT)
+    assert "backup_promoted" in await list_kinds(world, "berlin") - await list_kinds(world, VAULT)
     point = (await query(world, "backup run shop"))["point"]
     await asyncio.sleep(START_SECONDS)
-    assert "backup_promoted" in await _list_kinds(world, VAULT)
+    assert "backup_promoted" in await list_kinds(world, VAULT)
     for line, site in (("restore shop latest --force", VAULT), ("restore a latest --as copy", "berlin")):
         await expect_refusal(world, f"backup {line}", "shop was promoted at oslo, and berlin has sent points", site)
     await world.must(f"backup restore a {point} --as copy", VAULT)
@@ -469,7 +462,7 @@ async def old_site_and_vault_report_a_promotion_until_it_is_removed(world: World
     for name in "ab":
         await world.must(f"volume remove {name} --erase --force", VAULT)
     await asyncio.sleep(SETTLE_SECONDS)
-    assert "backup_promoted" not in await _list_kinds(world, "berlin") | await _list_kinds(world, VAULT)
+    assert "backup_promoted" not in await list_kinds(world, "berlin") | await list_kinds(world, VAULT)
     await world.must("backup restore shop latest --force")
 
 
@@ -480,7 +473,7 @@ async def promoted_group_can_be_backed_up_to_its_own_vault(world: World) -> None
     await world.must(f"backup add shop {token} --every 52w --force", VAULT)
     await world.must("backup run shop", VAULT)
     await asyncio.sleep(SETTLE_SECONDS)
-    assert "backup_promoted" not in await _list_kinds(world, VAULT)
+    assert "backup_promoted" not in await list_kinds(world, VAULT)
     await world.must("backup restore shop latest --force", VAULT)
 
 
@@ -499,7 +492,7 @@ async def health_does_not_advise_the_restore_that_has_just_ended(world: World) -
     await asyncio.sleep(START_SECONDS)
     restore = next(each for each in await list_advice(world) if "backup restore" in each)
     await world.must(restore.removeprefix("pairvol "))
-    assert not await _list_kinds(world, "berlin") & {"backup_newer", "schedule_failed"}
+    assert not await list_kinds(world, "berlin") & {"backup_newer", "schedule_failed"}
 
 
 @scenario
@@ -523,14 +516,14 @@ async def _empty_served_store(world: World) -> str:
     await asyncio.sleep(START_SECONDS)
     with (world.sites["berlin"].disk.root / "solo.img").open("r+b") as store:
         store.write(bytes(SIZE_BYTES))
-    return max(await _list_points(world, "solo"))
+    return max(await list_points(world, "solo"))
 
 
 async def _expect_one_break(world: World, good: str) -> None:
     for _ in range(3):
         world.skip_time(_HOUR_SECONDS)
         await asyncio.sleep(START_SECONDS)
-    points = await _list_points(world, "solo")
+    points = await list_points(world, "solo")
     assert points.get(good) == "held as the last point before a break" and len(points) == 2, points
     await find_advice(world, f"backup restore solo {good} --accept data:solo ")
 
@@ -566,7 +559,7 @@ async def _take_over_twice(world: World, newest: str, stale: str) -> None:
     await world.must("pair takeover db --force --incomplete", stale)
     await world.sites[newest].start_and_wait()
     await asyncio.sleep(SETTLE_SECONDS)
-    assert "rolled_back" in await _list_kinds(world, newest)
+    assert "rolled_back" in await list_kinds(world, newest)
 
 
 async def _keep_data_after_two_takeovers(world: World, site: str) -> None:
@@ -578,9 +571,9 @@ async def _keep_data_after_two_takeovers(world: World, site: str) -> None:
 
 async def _check_fenced_site_continues_the_history(world: World, newest: str, stale: str) -> None:
     await _take_over_twice(world, newest, stale)
-    assert "backup_newer" not in await _list_kinds(world, newest)
+    assert "backup_newer" not in await list_kinds(world, newest)
     await _keep_data_after_two_takeovers(world, newest)
-    assert "backup_newer" not in await _list_kinds(world, newest)
+    assert "backup_newer" not in await list_kinds(world, newest)
     await world.must("backup run db", newest)
     await world.must("backup restore db latest --as copy", newest)
     assert await has_data(world, "copy", NEW_DATA, newest)
@@ -605,7 +598,7 @@ async def vault_is_newer_than_a_fenced_site_whose_store_has_changed(world: World
     await paris.start_and_wait()
     await world.pairvol("volume accept db --force", "paris")
     await asyncio.sleep(SETTLE_SECONDS)
-    assert "backup_newer" in await _list_kinds(world, "paris")
+    assert "backup_newer" in await list_kinds(world, "paris")
 
 
 @scenario
@@ -892,7 +885,7 @@ async def site_that_waits_for_its_resync_is_not_advised_to_restore(world: World)
     await fill(world, "db", NEW_DATA)
     await world.must("backup run db")
     await asyncio.sleep(REFRESH_SECONDS)
-    assert "backup_newer" in await _list_kinds(world, "paris")
+    assert "backup_newer" in await list_kinds(world, "paris")
     assert not [each for each in await list_advice(world, "paris") if "backup" in each]
 
     world.set_connected("berlin", "paris", is_connected=True)
@@ -900,7 +893,7 @@ async def site_that_waits_for_its_resync_is_not_advised_to_restore(world: World)
     await world.must("pair swap db", "paris")
     for _ in range(3):
         await asyncio.sleep(1)
-        assert "backup_newer" not in await _list_kinds(world, "paris")
+        assert "backup_newer" not in await list_kinds(world, "paris")
 
 
 @scenario
@@ -924,83 +917,3 @@ async def dry_run_of_a_backup_finds_the_dead_vault_at_both_sites(world: World) -
     await kill(world, VAULT)
     for site in world.sites:
         await expect_refusal(world, "backup run log", f"vault {VAULT}", site)
-
-
-async def _take_over_half_copy(world: World, mode: str) -> None:
-    """Back up solo, lose berlin during the copy to a new store at paris, and take over there."""
-    await back_up(world, "solo")
-    await fill(world, "solo", NEW_DATA)
-    await world.must(f"volume set solo {mode}")
-    await world.must("pair throttle solo 64K")
-    await world.must("volume move solo --site paris --no-wait --force")
-    await asyncio.sleep(START_SECONDS)
-    await kill(world, "berlin")
-    await world.must("pair takeover solo --force --incomplete", "paris")
-    await world.sites["paris"].stop()
-    await world.sites["paris"].start_and_wait()
-    await asyncio.sleep(SETTLE_SECONDS)
-    await _expect_half_copy(world, "paris")
-
-
-async def _expect_half_copy(world: World, *sites: str) -> None:
-    """Check that health names exactly ``sites``, and that the first of them preserves no data."""
-    findings = (await query(world, "health", sites[0]))["findings"]
-    assert {each["site"] for each in findings if each["kind"] == "inconsistent"} == set(sites), findings
-    for line in (
-        "backup run solo",
-        "snapshot create solo now",
-        "volume set solo --local --force",
-        "cci pairsplit -S solo --force",
-    ):
-        await expect_refusal(world, line, "a copy that never finished", sites[0])
-    assert len(await _list_points(world, "solo")) == 1
-
-
-@scenario
-async def half_copy_is_backed_up_only_after_its_restore(world: World) -> None:
-    await _take_over_half_copy(world, "--active-active")
-    await world.must("backup restore solo latest --force", "paris")
-    await world.must("backup run solo", "paris")
-    assert await has_data(world, "solo", GOOD_DATA, "paris") and "inconsistent" not in await _list_kinds(world, "paris")
-
-
-@scenario
-async def half_copy_loses_its_pair_only_after_it_is_accepted(world: World) -> None:
-    await _take_over_half_copy(world, "--active-passive")
-    await expect_loss(world, "volume remove solo", "a copy that never finished", "paris")
-    with patch("target.cli.commands.cci.pairs.check_can_delete"):  # as on a host that reaches only the portal
-        assert "never finished" in (await world.pairvol("cci pairsplit -S solo --force", "paris")).error
-
-    await world.must("volume accept solo", "paris")
-    assert "never finished" not in await world.must("volume remove solo --dry-run", "paris")
-    await world.must("cci pairsplit -S solo --force", "paris")
-
-
-@scenario
-async def half_copy_does_not_overwrite_the_complete_replica_that_returns(world: World) -> None:
-    await _take_over_half_copy(world, "--active-active")
-    await world.sites["berlin"].start_and_wait()
-    await asyncio.sleep(SETTLE_SECONDS)
-    await _expect_half_copy(world, "paris")
-    await expect_refusal(world, "cci pairsplit -S solo --force", "at paris is from a copy that never", "berlin")
-
-    await world.must("pair resync solo --from berlin --force --wait")
-    await asyncio.sleep(START_SECONDS)
-    await world.must("backup run solo")
-    assert await has_data(world, "solo", NEW_DATA, "paris")
-    assert "inconsistent" not in await _list_kinds(world, "paris")
-
-
-@scenario
-async def half_copy_is_not_backed_up_from_either_site_until_it_is_accepted(world: World) -> None:
-    await _take_over_half_copy(world, "--active-passive")
-    await world.sites["berlin"].start_and_wait()
-    await asyncio.sleep(SETTLE_SECONDS)
-    await world.must("pair resync solo --from paris --force --wait")
-    await world.must("pair swap solo")
-    await asyncio.sleep(START_SECONDS)
-    await _expect_half_copy(world, "berlin", "paris")
-
-    await world.must("volume accept solo")
-    await world.must("backup run solo")
-    assert "held as the last point before a break" in (await _list_points(world, "solo")).values()

@@ -13,7 +13,7 @@ from storage_model.process.locations import ISCSI_SOCKET
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.simulation.event_loop import Process
-from tests.simulation.management.world import START_SECONDS, World
+from tests.simulation.management.world import START_SECONDS, VAULT, World
 from tests.support.hand_written_sites import BLOCK, read_cdb, write_cdb
 
 Scenario = Callable[[World], Coroutine[Any, Any, None]]
@@ -117,3 +117,12 @@ async def expect_refusal(world: World, line: str, text: str, site: str = "berlin
 async def expect_loss(world: World, line: str, text: str, site: str = "berlin") -> None:
     reply = await world.pairvol(line, site)
     assert reply.status and text in reply.error and "repeat it with --accept" in reply.error, reply
+
+
+async def list_points(world: World, name: str) -> dict[str, str]:
+    """Return the reason why the vault keeps each point, by the name of the point."""
+    return {each["point"]: each["kept"] for each in (await query(world, f"backup list {name}", VAULT))["points"]}
+
+
+async def list_kinds(world: World, site: str) -> set[str]:
+    return {each["kind"] for each in (await query(world, "health", site))["findings"]}

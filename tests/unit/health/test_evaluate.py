@@ -8,7 +8,7 @@ import pytest
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
-from target.api.advice import RESYNC, advise
+from target.api.advice import RESYNC, Fix, advise
 from target.api.health_report import Health, Kind, Level
 from target.api.site_facts import (
     CauseKind,
@@ -178,6 +178,18 @@ def test_pairs_with_the_same_problem_share_one_finding_and_can_be_selected() -> 
     selected = select_volumes(health, ["v7"])
     assert [finding.volumes for finding in selected.findings] == [("v7",)] * 2
     assert commands(selected) == ["pairvol pair resync p7"]
+
+
+def test_selection_keeps_a_chain_of_commands_that_also_names_other_volumes() -> None:
+    volumes = tuple(VolumeFacts(f"v{lun}", lun, GIB, f"p{lun}") for lun in range(3))
+    split = replace(MIRRORED, state=PairState.PSUS, is_active_active=False, protection=Protection.NONE)
+    pairs = {each.pair: replace(split, pair_name=each.pair, group_name=each.pair) for each in volumes}
+    health = evaluate_health(replace(PARIS, volumes=volumes), None, pairs, 0.0)
+    chain = Fix.of("To resume", advise(RESYNC, "p0"), advise(RESYNC, "p1"))
+    health = replace(health, findings=(replace(health.findings[0], fixes=(chain,)),))
+
+    assert commands(select_volumes(health, ["v1"])) == [chain.command]
+    assert commands(select_volumes(health, ["v2"])) == []
 
 
 def test_advice_to_resync_says_if_it_can_discard_newer_data() -> None:
