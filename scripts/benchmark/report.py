@@ -153,7 +153,7 @@ def _link_timeline(report: Report) -> str:
 
 
 PAGE_PARTS: dict[str, _Part] = {
-    "bench-chart": lambda report: f"![{chart.describe(report.chart_groups())}\n]({BAR_CHART})\n",
+    "bench-chart": _add_caption(lambda report: f"![{chart.describe(report.chart_groups())}\n]({BAR_CHART})\n"),
     "bench-timeline": _add_background_caption(_link_timeline),
     "bench-background-work": _add_background_caption(Report.impact_table),
     "bench-background-costs": _add_background_caption(lambda report: _figure_table(report.background.figures)),

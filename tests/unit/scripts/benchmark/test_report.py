@@ -91,7 +91,7 @@ def test_each_table_names_the_commit_of_its_own_run() -> None:
         "bench-read-modes",
         "bench-installation",
     ]
-    assert [name for name, found in commits.items() if not found] == ["bench-chart", "bench-environment"]
+    assert [name for name, found in commits.items() if not found] == ["bench-environment"]
 
 
 def test_trace_counts_the_time_without_completions() -> None:
