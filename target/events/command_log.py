@@ -61,9 +61,14 @@ class CommandLog:
         return log_outcome
 
 
+def get_subject(arguments: JsonObject) -> str:
+    """Return the name of the object of a command, or "" if it has none."""
+    name = arguments.get("name")
+    return name if isinstance(name, str) else ""
+
+
 def describe_command(name: str, arguments: JsonObject) -> str:
     """Return a command with the arguments that cannot be secret: ``volume add db (size 1G, active/active)``."""
-    subject = arguments.get("name")
     options = []
     for key, value in arguments.items():
         items = value if isinstance(value, list) else [value]
@@ -72,7 +77,7 @@ def describe_command(name: str, arguments: JsonObject) -> str:
         elif value and key in _PUBLIC_ARGUMENTS and all(isinstance(item, str | int) for item in items):
             text = " ".join(map(str, items))
             options.append(key if "@" in text else f"{key} {text}")  # a URL may contain a password
-    return _join(name, subject if isinstance(subject, str) else "", options)
+    return _join(name, get_subject(arguments), options)
 
 
 def _is_arbitration(unit: LogicalUnit, command: PairControlOut) -> bool:

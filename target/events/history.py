@@ -49,7 +49,6 @@ RECORDED_LOGGERS = tuple(
 CLOSE_TIMEOUT_SECONDS = 1.0
 """How long a shutdown waits for the last events to be written."""
 _CLOSE_POLL_SECONDS = 0.002
-COMMAND_COMPLETED = "%s by %s: completed"
 _STOPPED = "array stopped"
 _START_FAILED = "array failed to start"
 
@@ -284,20 +283,17 @@ class EventHistory:
         """Return the latest ``count`` events of both sites, oldest first."""
         return select_events(self.local.list_latest(count) + self.peer_copy.list_latest(count))[-count:]
 
-    def record(self, level: int, category: str, template: str, text: str) -> None:
+    def record(self, level: int, category: str, template: str, text: str, subject: str = "") -> None:
         """Add an event. ``template`` is the part of ``text`` that is the same for all events of its kind."""
         kind = _make_kind(category, template)
         level_name = logging.getLevelName(min(level, logging.ERROR)).lower()
-        self.local.add(
-            Event(os.urandom(8).hex(), time.time(), self.site, level_name, category, kind, make_printable(text))
-        )
+        event_id = os.urandom(8).hex()
+        text = make_printable(text)
+        subject = make_printable(subject)
+        self.local.add(Event(event_id, time.time(), self.site, level_name, category, kind, text, subject))
 
     def _record_lifecycle(self, level: int, what: str, detail: str) -> None:
         self.record(level, "array", what, f"{what}: {detail}")
-
-
-def is_completed_command(event: Event) -> bool:
-    return event.kind == _make_kind("management", COMMAND_COMPLETED)
 
 
 def _make_kind(category: str, template: str) -> str:
@@ -338,8 +334,10 @@ class _HistoryHandler(logging.Handler):
         histories = self._histories
         history = histories[0] if len(histories) == 1 else _current.get()  # worker threads have no context
         if history is not None:
+            category = record.name.rpartition(".")[2]
+            subject = getattr(record, "subject", "")  # from the argument "extra" of the logging call
             try:
-                history.record(record.levelno, record.name.rpartition(".")[2], str(record.msg), record.getMessage())
+                history.record(record.levelno, category, str(record.msg), record.getMessage(), subject)
             except Exception:  # as in every log handler, an error must not reach the caller
                 self.handleError(record)
 

@@ -27,6 +27,8 @@ class Event(Message, frozen=True):
     kind: str
     """An opaque key that is equal for all events with the same message template."""
     text: str
+    subject: str = ""
+    """If the event is the completion of a command, the name of its volume, host or other object."""
 
     def as_json(self) -> dict[str, Any]:
         return asdict(self)  # faster than the general conversion, because a command can return thousands of events

@@ -43,7 +43,6 @@ from target.catalog.groups import Groups, Member
 from target.configuration.access import check_chap_user, parse_network
 from target.configuration.config import check_iqn
 from target.configuration.rules import SiteInventory, check_change
-from target.events.history import is_completed_command, select_events
 from target.iscsi.access import NOBODY, AccessRule
 from target.iscsi.transport import PortalConnection
 from target.management.commands.catalog_change import CatalogChange, changing_catalog
@@ -258,8 +257,7 @@ def _check_existing_name(context: Context, text: str) -> str:
 def _has_existed(context: Context, name: str) -> bool:
     """Return whether the event history has a completed command for the host. The catalog forgets removed hosts."""
     history = context.array.history
-    events = select_events([*history.local.list_after(""), *history.peer_copy.list_after("")], names=(name,))
-    return any(map(is_completed_command, events))
+    return any(event.subject == name for event in (*history.local.events, *history.peer_copy.events))
 
 
 def _select_volumes(

@@ -16,8 +16,7 @@ from target.api.progress import Progress
 from target.api.protocol import JsonObject
 from target.array.array import Array
 from target.array.reload import Reloader
-from target.events.command_log import describe_command
-from target.events.history import COMMAND_COMPLETED
+from target.events.command_log import describe_command, get_subject
 from target.management.commands.monitoring import keep_peer_events
 from target.management.execution.backups import Backups
 from target.management.execution.context import LOCK, UNLOCK, Context, Handlers, Operation, require_trusted_link
@@ -299,7 +298,7 @@ class ManagementService:
             log.debug("%s", label, exc_info=error)
             raise failure from None
 
-        log.log(level, COMMAND_COMPLETED, label, context.origin)
+        log.log(level, "%s by %s: completed", label, context.origin, extra={"subject": get_subject(arguments)})
         return result
 
     async def execute_call(self, connection: RpcConnection, method: str, message: JsonObject) -> JsonObject:

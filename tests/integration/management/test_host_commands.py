@@ -103,7 +103,7 @@ async def test_life_cycle_of_a_host(sites: HandWrittenSites) -> None:
 
     await manage(b.state, "host remove", name=NODE, force=True)
     assert (await manage(b.state, "host remove", name=NODE))["sites"] == []
-    for unknown in (f"{NODE}-typo", "node"):
+    for unknown in (f"{NODE}-typo", "node", NODE.partition(":")[0]):
         with pytest.raises(UserError, match=f"there is no host {unknown}[;:] "):
             await manage(b.state, "host remove", name=unknown)
     for array, session in zip((a, b), sessions, strict=True):
