@@ -46,6 +46,7 @@ from target.backup.source.provenance import (
 from target.catalog.catalog import BACKUP, BackupSchedule, name_entry
 from target.configuration.pairs import describe_settings
 from target.configuration.rules import list_held
+from target.management.execution.context import PeerUnavailable
 from target.management.execution.scheduled_job import (
     REFRESH_SECONDS,
     ScheduledJob,
@@ -287,7 +288,9 @@ class BackupJob(ScheduledJob[BackupSchedule]):
 
         try:
             point_id = await self._fetch_kept_point(KeptPointRequest(self.name, tuple(rivals), present.wwids))
-        except UserError:  # the link is down, or the peer has release 0.3.0; the point is then reported as newer
+        except PeerUnavailable:
+            raise  # retry, because the peer is not asked again after the next point
+        except UserError:  # the peer has release 0.3.0; the point is then reported as newer
             return
         if point_id and self._describe_mirrored() is not None:
             self._marks.set(self.name, adopt_point(self._marks.get(self.name), point_id, present))
@@ -303,7 +306,8 @@ class BackupJob(ScheduledJob[BackupSchedule]):
     def _describe_mirrored(self) -> Provenance | None:
         """Return the provenance of the volumes if all are in sync or being resynced, and otherwise None."""
         members = find_served(self._array, self.name)
-        if members and all(each.control and each.control.replica.state in MIRRORED_STATES for each in members):
+        replicas = [each.control and each.control.replica for each in members]
+        if replicas and all(each and each.is_connected and each.state in MIRRORED_STATES for each in replicas):
             return describe_data(self._array, self.name, members)
         return None
 

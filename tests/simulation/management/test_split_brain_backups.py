@@ -3,11 +3,13 @@
 import asyncio
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 from unittest.mock import patch
 
 import pytest
 
 from target.assembly.command_table import PEER_STEPS
+from target.management.execution.context import PeerSession, PeerUnavailable
 from target.management.execution.scheduled_job import REFRESH_SECONDS
 from tests.simulation.management.steps import (
     GOOD_DATA,
@@ -16,6 +18,7 @@ from tests.simulation.management.steps import (
     SIZE_BYTES,
     Scenario,
     back_up,
+    expect_refusal,
     fill,
     has_data,
     query,
@@ -124,6 +127,27 @@ async def revert_store_and_resolve(world: World) -> None:
 
 def test_point_of_the_kept_site_is_newer_if_its_store_was_reverted(simulate: Callable[[Scenario], None]) -> None:
     simulate(revert_store_and_resolve)
+
+
+async def resolve_while_the_query_times_out(world: World) -> None:
+    run = PeerSession.run
+
+    async def time_out(session: PeerSession, step: Any, request: Any) -> Any:
+        if step.name == "backup.kept_point":
+            raise PeerUnavailable("berlin does not respond")
+        return await run(session, step, request)
+
+    await diverge(world, "berlin")
+    with patch.object(PeerSession, "run", time_out):
+        await world.must("pair resync log --from berlin --force --wait")
+        await expect_refusal(world, "backup run log", "berlin does not respond", "paris")
+
+    await world.must("backup run log", "paris")
+    await expect_newer(world, [])
+
+
+def test_unanswered_query_is_repeated_before_the_next_point(simulate: Callable[[Scenario], None]) -> None:
+    simulate(resolve_while_the_query_times_out)
 
 
 async def resolve_with_previous_release(world: World) -> None:
