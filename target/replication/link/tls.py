@@ -101,6 +101,8 @@ class TlsStream:
                 # because OpenSSL would buffer any further bytes without limit.
                 if not filled:
                     raise ssl.SSLZeroReturnError
+                self.has_data = True  # so that the caller reads again, and gets that error
+                return filled
         except ssl.SSLWantReadError:  # the rest of a record has not arrived yet
             pass
 

@@ -414,15 +414,17 @@ def test_answer_whose_callback_stalls_keeps_its_payload_and_blocks_no_other_fram
     run(main)
 
 
-async def test_tls_close_notify_ends_the_connection(tmp_path: Path) -> None:
+@pytest.mark.parametrize("data", [[], [b"\0"]], ids=["alone", "after-data"])
+async def test_tls_close_notify_ends_the_connection(tmp_path: Path, data: list[bytes]) -> None:
     """OpenSSL ignores all later bytes, which would otherwise accumulate."""
     async with two_ends(certificates(tmp_path)) as (a, b):
         sender = a.connection._tls
         receiver = b.connection
         assert sender is not None
+        records = sender.encrypt(data)
         with pytest.raises(ssl.SSLWantReadError):
             sender._session.unwrap()
-        a.stream.write(sender.encrypt())
+        a.stream.write(records + sender.encrypt())
         await receiver.closed
         assert receiver.close_reason.startswith("TLS:")
 
