@@ -18,7 +18,6 @@ from tests.simulation.management.steps import (
     SIZE_BYTES,
     Scenario,
     back_up,
-    expect_refusal,
     fill,
     has_data,
     query,
@@ -140,7 +139,8 @@ async def resolve_while_the_query_times_out(world: World) -> None:
     await diverge(world, "berlin")
     with patch.object(PeerSession, "run", time_out):
         await world.must("pair resync log --from berlin --force --wait")
-        await expect_refusal(world, "backup run log", "berlin does not respond", "paris")
+        reply = await world.pairvol("backup run log", "paris")
+        assert reply.status and "berlin does not respond" in reply.error, reply
 
     await world.must("backup run log", "paris")
     await expect_newer(world, [])
