@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from storage_model.errors import UserError
+from storage_model.errors import ErrorCode, UserError
 from storage_model.formats import Request
 from storage_model.options.copy_priority import CopyPriority
 from storage_model.options.sizes import format_bytes
@@ -46,7 +46,6 @@ from target.backup.source.provenance import (
 from target.catalog.catalog import BACKUP, BackupSchedule, name_entry
 from target.configuration.pairs import describe_settings
 from target.configuration.rules import list_held
-from target.management.execution.context import PeerUnavailable
 from target.management.execution.scheduled_job import (
     REFRESH_SECONDS,
     ScheduledJob,
@@ -288,10 +287,10 @@ class BackupJob(ScheduledJob[BackupSchedule]):
 
         try:
             point_id = await self._fetch_kept_point(KeptPointRequest(self.name, tuple(rivals), present.wwids))
-        except PeerUnavailable:
+        except UserError as error:
+            if error.code is ErrorCode.REFUSED:  # the peer has release 0.3.0; the point is then reported as newer
+                return
             raise  # retry, because the peer is not asked again after the next point
-        except UserError:  # the peer has release 0.3.0; the point is then reported as newer
-            return
         if point_id and self._describe_mirrored() is not None:
             self._marks.set(self.name, adopt_point(self._marks.get(self.name), point_id, present))
 

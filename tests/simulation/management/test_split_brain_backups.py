@@ -8,8 +8,9 @@ from unittest.mock import patch
 
 import pytest
 
+from storage_model.errors import ErrorCode, UserError
 from target.assembly.command_table import PEER_STEPS
-from target.management.execution.context import PeerSession, PeerUnavailable
+from target.management.execution.context import PeerSession
 from target.management.execution.scheduled_job import REFRESH_SECONDS
 from tests.simulation.management.steps import (
     GOOD_DATA,
@@ -128,12 +129,12 @@ def test_point_of_the_kept_site_is_newer_if_its_store_was_reverted(simulate: Cal
     simulate(revert_store_and_resolve)
 
 
-async def resolve_while_the_query_times_out(world: World) -> None:
+async def resolve_while_the_query_times_out(world: World, code: ErrorCode) -> None:
     run = PeerSession.run
 
     async def time_out(session: PeerSession, step: Any, request: Any) -> Any:
         if step.name == "backup.kept_point":
-            raise PeerUnavailable("berlin does not respond")
+            raise UserError("berlin does not respond", code=code)
         return await run(session, step, request)
 
     await diverge(world, "berlin")
@@ -146,8 +147,11 @@ async def resolve_while_the_query_times_out(world: World) -> None:
     await expect_newer(world, [])
 
 
-def test_unanswered_query_is_repeated_before_the_next_point(simulate: Callable[[Scenario], None]) -> None:
-    simulate(resolve_while_the_query_times_out)
+@pytest.mark.parametrize("code", [ErrorCode.PEER_UNAVAILABLE, ErrorCode.BUSY])
+def test_unanswered_query_is_repeated_before_the_next_point(
+    simulate: Callable[[Scenario], None], code: ErrorCode
+) -> None:
+    simulate(partial(resolve_while_the_query_times_out, code=code))
 
 
 async def resolve_with_previous_release(world: World) -> None:
