@@ -2,6 +2,7 @@
 
 import argparse
 import asyncio
+import errno
 import os
 import platform
 import re
@@ -318,6 +319,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except PairvolError as error:
         print(f"scripts/bench: {error}", file=sys.stderr)
         return 2 if isinstance(error, UserError) else 1
+    except OSError as error:
+        fix = "; free some space, or choose another --directory" if error.errno == errno.ENOSPC else ""
+        print(f"scripts/bench: {error}{fix}", file=sys.stderr)
+        return 1
     except (asyncio.CancelledError, KeyboardInterrupt):
         return 130
 
