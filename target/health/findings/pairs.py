@@ -43,6 +43,7 @@ def check_pair(view: VolumeView) -> Iterator[Finding]:
     if status.role is PairRole.SMPL:
         if not unfinished:  # an unfinished command already explains why the pair is missing
             yield from _check_unpaired(view, status)
+        yield from _check_half_copies(view)
         return
 
     # If the peer has lost its state or has replaced this array, check_link gives the advice for the whole site.

@@ -25,6 +25,7 @@ from storage_model.pair.record import (
     commit_epoch,
     is_handover,
     is_renewal,
+    with_kept_half_copy,
     with_quarantined,
 )
 from storage_model.pair.resync_image import is_resync_target
@@ -210,6 +211,7 @@ class Votes:
             for name, record in applied.items():
                 identity = self._replicas[name].identity
                 applied[name] = with_wwid_history(records[name], record, identity.serial, identity.volume_id)
+                applied[name] = with_kept_half_copy(records[name], applied[name], identity.serial)
             if forced_at:
                 applied = {name: replace(record, forced_at=forced_at) for name, record in applied.items()}
             for name in applied.keys() & {*still_quarantined, *bad_sources}:

@@ -152,6 +152,8 @@ async def save_mismatches(
 
 async def resolve_half_copy(replica: "Replica") -> None:
     """Durably allow snapshots and backups again, because an operator has accepted or restored the data."""
+    if replica.record.kept_half_copy_at:
+        await replica.save(lambda record: replace(record, kept_half_copy_at=""))
     if replica.record.is_half_copied:
         await replica.save(lambda record: replace(record, is_half_copy_resolved=True))
 

@@ -100,6 +100,38 @@ async def half_copy_is_not_backed_up_from_either_site_until_it_is_accepted(world
     assert "held as the last point before a break" in (await list_points(world, "solo")).values()
 
 
+async def _delete_pair_at_complete_site(world: World) -> None:
+    await _take_over_half_copy(world, "--active-passive")
+    await world.sites["berlin"].start_and_wait()
+    await asyncio.sleep(SETTLE_SECONDS)
+    await kill(world, "paris")
+    await asyncio.sleep(SETTLE_SECONDS)
+    await world.must("cci pairsplit -S solo --force")
+    await world.sites["paris"].start_and_wait()
+    await asyncio.sleep(SETTLE_SECONDS)
+
+    assert {"not_created", "inconsistent"} <= await list_kinds(world, "paris")
+    await expect_refusal(world, "snapshot create solo now", "a copy that never finished", "paris")
+
+
+async def half_copy_outlasts_its_pair_until_it_is_accepted(world: World) -> None:
+    await _delete_pair_at_complete_site(world)
+    await world.must("cci paircreate solo --overwrite", "paris")
+    await asyncio.sleep(SETTLE_SECONDS)
+    assert "inconsistent" in await list_kinds(world, "paris")
+
+    await world.must("volume accept solo", "paris")
+    await asyncio.sleep(SETTLE_SECONDS)
+    assert "inconsistent" not in await list_kinds(world, "paris")
+
+
+async def half_copy_outlasts_its_pair_until_it_is_overwritten(world: World) -> None:
+    await _delete_pair_at_complete_site(world)
+    await world.must("cci paircreate solo --overwrite")
+    await asyncio.sleep(SETTLE_SECONDS)
+    assert "inconsistent" not in await list_kinds(world, "paris")
+
+
 @pytest.mark.parametrize(
     "scenario",
     [
@@ -107,6 +139,8 @@ async def half_copy_is_not_backed_up_from_either_site_until_it_is_accepted(world
         half_copy_loses_its_pair_only_after_it_is_accepted,
         half_copy_does_not_overwrite_the_complete_replica_that_returns,
         half_copy_is_not_backed_up_from_either_site_until_it_is_accepted,
+        half_copy_outlasts_its_pair_until_it_is_accepted,
+        half_copy_outlasts_its_pair_until_it_is_overwritten,
     ],
 )
 def test_scenario(simulate: Callable[[Scenario], None], scenario: Scenario) -> None:
