@@ -281,6 +281,7 @@ class ServedPair:
         async with replica.change_lock:
             replica.identity = replace(replica.identity, volume_id=wwid)
             record = _reset_if_other_volume(replica.record, replica.identity.serial, wwid)
+            record = replace(record, kept_half_copy_at=replica.record.kept_half_copy_at)  # the store is the same
             await replica.group.save(lambda _: {name: record}, [name])
         replica.hooks.on_wwid_changed()
         self.peer.advertise([name], ())

@@ -75,7 +75,7 @@ class RecordingPair(FakePair):
         self.is_quorum = is_quorum
         self.requests: list[Any] = []
 
-    def check_deletion(self, request: Any) -> None:
+    def check_half_copy(self, request: Any) -> None:
         pass
 
     async def keep_mismatches(self, request: Any) -> None:

@@ -51,7 +51,7 @@ from target.management.reconcile.shared_catalog import HOSTS, WITNESS, PassResul
 from target.management.reconcile.site_volume import SiteVolume
 from target.replication.control.control import PairControl
 from target.replication.link.interface import LinkDown
-from target.replication.replica import failover_state
+from target.replication.replica import failover_state, record_changes
 from target.volumes.volume_identity import generate_volume_id
 
 log = logging.getLogger("pairvol.catalog")
@@ -387,6 +387,7 @@ class Reconciler:
         should_erase = removal.should_erase and not removal.is_imposed_on(serial)
         if should_erase and not await volume.try_erase():
             return True
+        await record_changes.resolve_half_copy(control.replica)  # a new volume with this name gets the same record
         await volume.remove(should_erase=should_erase)
         return False
 

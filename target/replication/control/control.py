@@ -420,8 +420,8 @@ class PairControl:
         """Raise PairRefused if the CREATE ``request`` would overwrite a volume that has data or other hosts."""
         await check_overwrite(list(self.group.pairs.values()) if request.group else [self.pair], request, requester)
 
-    def check_deletion(self, request: PairRequest) -> None:
-        """Raise PairRefused if the DELETE ``request`` would discard the record of a half-copied replica."""
+    def check_half_copy(self, request: PairRequest) -> None:
+        """Raise PairRefused if ``request`` would leave half-copied data at either site unrecorded."""
         replicas = self.group.replicas.values() if request.group else [self.replica]
         if any(map(divergence.is_half_copied, replicas)):
             raise PairRefused(Refusal.HALF_COPIED)

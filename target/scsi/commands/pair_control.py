@@ -159,8 +159,8 @@ async def request_change(lu: LogicalUnit, command: PairControlOut, claim: ITNexu
 
     if claim is not None:
         return await _request_with_claim(lu, pair, request, claim)
-    if request.verb is PairVerb.DELETE:
-        pair.check_deletion(request)
+    if request.verb is PairVerb.DELETE or (request.verb is PairVerb.CREATE and not request.remote_p_vol):
+        pair.check_half_copy(request)
     if request.is_repair and PairOption.OVERWRITE not in command.options:
         await pair.keep_mismatches(request)
     with _refusing_if_isolated(lu):

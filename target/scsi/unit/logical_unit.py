@@ -308,8 +308,8 @@ class PairCoordinator(UnitCoordinator, Protocol):
         """Raise ``PairRefused`` if the CREATE ``request`` would overwrite a volume that has data or other hosts."""
         ...
 
-    def check_deletion(self, request: PairRequest) -> None:
-        """Raise ``PairRefused`` if the DELETE ``request`` would discard the record of a half-copied replica."""
+    def check_half_copy(self, request: PairRequest) -> None:
+        """Raise ``PairRefused`` if ``request`` would leave half-copied data at either site unrecorded."""
         ...
 
     async def keep_mismatches(self, request: PairRequest) -> None:

@@ -116,11 +116,10 @@ async def _delete_pair_at_complete_site(world: World) -> None:
 
 async def half_copy_outlasts_its_pair_until_it_is_accepted(world: World) -> None:
     await _delete_pair_at_complete_site(world)
-    await world.must("cci paircreate solo --overwrite", "paris")
-    await asyncio.sleep(SETTLE_SECONDS)
-    assert "inconsistent" in await list_kinds(world, "paris")
+    assert "never finished" in (await world.pairvol("cci paircreate solo --overwrite", "paris")).error
 
     await world.must("volume accept solo", "paris")
+    await world.must("cci paircreate solo --overwrite", "paris")
     await asyncio.sleep(SETTLE_SECONDS)
     assert "inconsistent" not in await list_kinds(world, "paris")
 
@@ -132,6 +131,18 @@ async def half_copy_outlasts_its_pair_until_it_is_overwritten(world: World) -> N
     assert "inconsistent" not in await list_kinds(world, "paris")
 
 
+async def new_volume_with_the_name_of_a_half_copy_is_consistent(world: World) -> None:
+    await _take_over_half_copy(world, "--active-passive")
+    await world.sites["berlin"].start_and_wait()
+    await asyncio.sleep(SETTLE_SECONDS)
+    await world.must("pair resync solo --from paris --force --wait")
+    await world.must("volume remove solo --erase --force")
+
+    await world.must("volume add solo 1M --active-passive")
+    await asyncio.sleep(SETTLE_SECONDS)
+    await world.must("snapshot create solo now")
+
+
 @pytest.mark.parametrize(
     "scenario",
     [
@@ -141,6 +152,7 @@ async def half_copy_outlasts_its_pair_until_it_is_overwritten(world: World) -> N
         half_copy_is_not_backed_up_from_either_site_until_it_is_accepted,
         half_copy_outlasts_its_pair_until_it_is_accepted,
         half_copy_outlasts_its_pair_until_it_is_overwritten,
+        new_volume_with_the_name_of_a_half_copy_is_consistent,
     ],
 )
 def test_scenario(simulate: Callable[[Scenario], None], scenario: Scenario) -> None:
