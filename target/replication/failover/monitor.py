@@ -225,14 +225,13 @@ class FailoverMonitor:
         self._claims.on_link_down()
         self._hosts.on_link_down()
         self._is_witness_responding_at_peer = False
+        if not self._stop_flags:  # the peer may be back by the time that this array stops
+            self._is_peer_stopping = False
 
     async def wait_for_resyncs(self, clock: Clock, report: Callable[[str], None]) -> None:
         """Announce a planned stop to the peer, and wait as :meth:`PlannedStop.wait` does."""
         self._stop_flags |= HeartbeatFlag.STOPPING
         self.send_heartbeat()
-
-        if not self._link.is_up:
-            self._is_peer_stopping = False  # it may have started again since its last heartbeat
         await PlannedStop(self._controls, lambda: self._is_peer_stopping, clock, self._sleep).wait(report)
 
     async def stop(self, groups: Collection[PairGroup]) -> None:

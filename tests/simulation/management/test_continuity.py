@@ -14,6 +14,7 @@ from target.health.monitor import SECOND_LOGIN_SECONDS
 from target.health.write_watch import REJECTION_SECONDS
 from target.replication.control.group import PairGroup
 from target.replication.failover import handover_queue, planned_stop
+from target.replication.failover.monitor import FailoverMonitor
 from target.replication.replica import failover_state
 from tests.simulation.management.steps import GOOD_DATA, NEW_DATA, Scenario, fill, has_data, query
 from tests.simulation.management.world import ADDRESSES, World
@@ -87,6 +88,33 @@ async def reboot_in_turn(mode: str, has_witness: bool, world: World) -> None:
 @pytest.mark.parametrize("mode", MODES)
 def test_stop_serves_hosts_until_it_can_hand_over(simulate: Simulate, mode: str, has_witness: bool) -> None:
     simulate(partial(reboot_in_turn, mode, has_witness))
+
+
+async def stop_during_reconnection(world: World) -> None:
+    """Until berlin's first heartbeat arrives, its latest one is still that which announced its own stop."""
+    await add_volume(world, "--active-active")
+    await stop_service(world, "berlin")
+    await fill(world, "app", GOOD_DATA, "paris")
+    peer = world.sites["paris"].array.peer
+    assert peer is not None
+
+    connected = asyncio.Event()
+
+    def skip_heartbeat(monitor: FailoverMonitor) -> None:
+        if peer.link.is_up:  # paris sends one as soon as it is connected
+            connected.set()
+
+    world.sites["berlin"].start()
+    with patch.object(FailoverMonitor, "send_heartbeat", skip_heartbeat):
+        await connected.wait()
+    await stop_service(world, "paris")
+
+    assert await has_data(world, "app", GOOD_DATA)
+    await fill(world, "app", NEW_DATA)
+
+
+def test_stop_hands_over_to_a_peer_that_has_just_connected(simulate: Simulate) -> None:
+    simulate(stop_during_reconnection)
 
 
 async def restart_repeatedly(world: World) -> None:
