@@ -5,7 +5,7 @@ import errno
 import secrets
 import uuid
 from collections.abc import Callable, Coroutine, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
@@ -36,7 +36,7 @@ from target.events.history import EventHistory
 from target.health.monitor import HealthMonitor
 from target.iscsi.transport import PortalConnection
 from target.replication.control.control import PairControl
-from target.replication.replica import active_extents, dirty_regions
+from target.replication.replica import active_extents, dirty_regions, divergence, record_changes
 from target.replication.replica.disk_health import WatchedIo
 from target.replication.resync import copy_task
 from target.replication.witness.store import WitnessEndpoint
@@ -282,6 +282,17 @@ class SimulatedArray:
                 array.server.reattach(unit, host)
 
         self.run_in_array(admit)
+
+    def accept_half_copies(self) -> None:
+        """Do what ``volume accept`` does for each half-copied replica, unless the state directory fails."""
+
+        async def accept(array: Array) -> None:
+            for control in list(self.controls.values()):
+                if divergence.is_half_copied(control.replica):
+                    with suppress(VolumeError):
+                        await record_changes.resolve_half_copy(control.replica)
+
+        self.run_in_array(accept)
 
     def run_in_array(self, command: Callable[[Array], Coroutine[None, None, None]]) -> None:
         """Start ``command`` in the array's process, unless the array is down, starting or stopping."""

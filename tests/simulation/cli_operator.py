@@ -105,6 +105,8 @@ class CliOperator:
         self._journal.outcomes[f"pairvol {_parse(array.name, command).verb}"] += 1
         for line in lines:
             self._journal.note("log", "pairvol", line)
+        if any("run pairvol volume accept" in line for line in lines):
+            array.accept_half_copies()
         return Reply(status, "\n".join(lines))
 
     async def is_protected(self, array: SimulatedArray) -> bool:
