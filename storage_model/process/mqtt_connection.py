@@ -5,6 +5,8 @@ import ssl
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from logging import INFO, WARNING, Logger
+from socket import socket
+from typing import Any
 
 import aiomqtt
 from aiomqtt.exceptions import MqttConnectError
@@ -20,6 +22,28 @@ _RETRY_SECONDS = 1.0
 _BROKER_TIMEOUT_SECONDS = 5.0
 _LOG_BURST_LINES = 10
 _LOG_LINES_PER_SECOND = 1 / 300
+
+
+class _Client(aiomqtt.Client):
+    """A client that never waits to write to a closed socket.
+
+    aiomqtt 2.5.1 registers the descriptor one loop iteration after a publish. If the connection has ended meanwhile,
+    that logs a traceback, or registers another socket that has got the same number.
+    """
+
+    def _on_socket_register_write(self, client: Any, userdata: Any, sock: Any) -> None:
+        self._loop.call_soon_threadsafe(self._watch_if_open, sock)  # the connect runs in a thread
+
+    def _watch_if_open(self, sock: socket) -> None:
+        if sock.fileno() >= 0:
+            self._loop.add_writer(sock.fileno(), self._send_queued)
+
+    def _send_queued(self) -> None:
+        try:
+            self._client.loop_write()
+        except OSError as error:
+            if not self._disconnected.done():
+                self._disconnected.set_exception(error)
 
 
 class MqttConnection:
@@ -79,7 +103,7 @@ class MqttConnection:
             await asyncio.sleep(_RETRY_SECONDS)
 
     def _make_client(self, will: aiomqtt.Will, keepalive: int, identifier: str | None) -> aiomqtt.Client:
-        return aiomqtt.Client(
+        return _Client(
             self._broker.host,
             self._broker.port,
             username=self._broker.user,
