@@ -31,6 +31,11 @@ class _Client(aiomqtt.Client):
     that logs a traceback, or registers another socket that has got the same number.
     """
 
+    async def __aexit__(self, *error: Any) -> None:
+        if self._disconnected.done() and not self._disconnected.cancelled():
+            self._disconnected.exception()  # otherwise asyncio logs it as never retrieved, unless messages are read
+        await super().__aexit__(*error)
+
     def _on_socket_register_write(self, client: Any, userdata: Any, sock: Any) -> None:
         self._loop.call_soon_threadsafe(self._watch_if_open, sock)  # the connect runs in a thread
 

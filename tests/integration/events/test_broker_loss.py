@@ -1,6 +1,7 @@
 """The loss of the connection to the MQTT broker."""
 
 import asyncio
+import gc
 import logging
 import socket
 from pathlib import Path
@@ -23,6 +24,9 @@ async def publish_while_the_connection_ends(client: aiomqtt.Client) -> None:
 
 
 async def test_loss_during_a_publish_logs_no_traceback(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    gc.collect()  # the futures of earlier tests
+    caplog.clear()
+
     broker, port = await start_broker(tmp_path, 30)
     connection = MqttConnection(Broker("127.0.0.1", port), logging.getLogger("test"))
     running = asyncio.create_task(
@@ -35,4 +39,6 @@ async def test_loss_during_a_publish_logs_no_traceback(tmp_path: Path, caplog: p
         await asyncio.wait([running])
         await broker.end()
 
-    assert "Traceback" not in caplog.text
+    del running
+    gc.collect()  # asyncio reports an unread exception when it frees the future
+    assert [each.getMessage() for each in caplog.records if each.name == "asyncio"] == []
