@@ -421,7 +421,7 @@ class PairControl:
         await check_overwrite(list(self.group.pairs.values()) if request.group else [self.pair], request, requester)
 
     def check_half_copy(self, request: PairRequest) -> None:
-        """Raise PairRefused if ``request`` would leave half-copied data at either site unrecorded."""
+        """Raise PairRefused if a local replica that ``request`` addresses is half-copied."""
         replicas = self.group.replicas.values() if request.group else [self.replica]
         if any(map(divergence.is_half_copied, replicas)):
             raise PairRefused(Refusal.HALF_COPIED)

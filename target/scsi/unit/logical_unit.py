@@ -309,7 +309,7 @@ class PairCoordinator(UnitCoordinator, Protocol):
         ...
 
     def check_half_copy(self, request: PairRequest) -> None:
-        """Raise ``PairRefused`` if ``request`` would leave half-copied data at either site unrecorded."""
+        """Raise ``PairRefused`` if a local replica that ``request`` addresses is half-copied."""
         ...
 
     async def keep_mismatches(self, request: PairRequest) -> None:
