@@ -100,7 +100,7 @@ class ActivePassiveCluster:
         )
         self.operator.rewrite_in_place = self._rewrite_in_place
         self.operator.accept_incomplete = sites.images.accept_incomplete
-        self.operator.accept_half_copies = lambda name: (a if name == a.name else b).accept_half_copies()
+        self.operator.accept_half_copies = sites.accept_half_copies
         self.backups = Backups((a, b), features.pairs, self.ledger, self.copies, self.journal)
         self.faults = Faults(sites, self.hosts, self.backups)
         self.ledger.decided.append(self.faults.decided)

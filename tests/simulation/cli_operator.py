@@ -106,7 +106,7 @@ class CliOperator:
         for line in lines:
             self._journal.note("log", "pairvol", line)
         if any("run pairvol volume accept" in line for line in lines):
-            array.accept_half_copies()
+            self._sites.accept_half_copies()
         return Reply(status, "\n".join(lines))
 
     async def is_protected(self, array: SimulatedArray) -> bool:

@@ -81,8 +81,8 @@ class Operator:
         """Callback that rewrites a pair's volumes in place at both arrays, to clear lost writes."""
         self.accept_incomplete: Callable[[str], None] = lambda array: None
         """Called with the name of an array before a takeover with ``--incomplete``."""
-        self.accept_half_copies: Callable[[str], None] = lambda array: None
-        """Called with the name of an array that has refused a command, and advised ``volume accept``."""
+        self.accept_half_copies: Callable[[], None] = lambda: None
+        """Called when an array has refused a command, and advised ``volume accept``."""
         self._random = random
         self._journal = journal
         self._registers = registers
@@ -108,7 +108,7 @@ class Operator:
             except PairCommandFailed as refused:
                 self._journal.note("operator", "is refused:", refused)
                 if refused.refusal is Refusal.HALF_COPIED:
-                    self.accept_half_copies(array)
+                    self.accept_half_copies()
             except SessionError as error:
                 self._journal.note("operator", "fails:", type(error).__name__)
 

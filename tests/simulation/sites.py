@@ -75,6 +75,11 @@ class SimulatedSites(Environment):
         if power:
             self.lost_power(array.serial)
 
+    def accept_half_copies(self) -> None:
+        """Follow the advice to run ``volume accept``, which can concern either site."""
+        for array in self.arrays:
+            array.accept_half_copies()
+
     @property
     def is_failover_ready(self) -> bool:
         """Whether all replicas are connected, failover-ready and not in doubt. Used only to select faults."""

@@ -64,7 +64,7 @@ _DEFAULT_HINTS = {
     Refusal.RESTORING: "; see pairvol status",
     Refusal.WRITABLE_SPLIT: "; see pairvol health",
     Refusal.MISMATCHED: "; see pairvol health",
-    Refusal.HALF_COPIED: "; first restore it, or run pairvol volume accept",
+    Refusal.HALF_COPIED: "; first restore it, or run pairvol volume accept, at the site that pairvol health names",
     Refusal.NO_SNAPSHOT: (
         "; the log of the overwritten site has the cause. Retry, or use pairvol pair resync, which can continue without"
         " the snapshot"

@@ -159,8 +159,8 @@ async def request_change(lu: LogicalUnit, command: PairControlOut, claim: ITNexu
 
     if claim is not None:
         return await _request_with_claim(lu, pair, request, claim)
-    if request.verb is PairVerb.DELETE or (request.verb is PairVerb.CREATE and not request.remote_p_vol):
-        pair.check_half_copy(request)  # an unconfigured pair or a new S-VOL would lack the inconsistent flag
+    if request.verb is PairVerb.DELETE:
+        pair.check_half_copy(request)  # an unconfigured pair would lack the inconsistent flag
     if request.is_repair and PairOption.OVERWRITE not in command.options:
         await pair.keep_mismatches(request)
     with _refusing_if_isolated(lu):

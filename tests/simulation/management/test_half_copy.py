@@ -116,7 +116,9 @@ async def _delete_pair_at_complete_site(world: World) -> None:
 
 async def half_copy_outlasts_its_pair_until_it_is_accepted(world: World) -> None:
     await _delete_pair_at_complete_site(world)
-    assert "never finished" in (await world.pairvol("cci paircreate solo --overwrite", "paris")).error
+    for site, option in (("paris", "-vl"), ("berlin", "-vr"), ("berlin", "-nocopy")):
+        assert "never finished" in (await world.pairvol(f"cci paircreate solo {option} --overwrite", site)).error
+    assert "inconsistent" in await list_kinds(world, "berlin")
 
     await world.must("volume accept solo", "paris")
     await world.must("cci paircreate solo --overwrite", "paris")
