@@ -64,7 +64,10 @@ _DEFAULT_HINTS = {
     Refusal.RESTORING: "; see pairvol status",
     Refusal.WRITABLE_SPLIT: "; see pairvol health",
     Refusal.MISMATCHED: "; see pairvol health",
-    Refusal.HALF_COPIED: "; first restore it, or run pairvol volume accept, at the site that pairvol health names",
+    Refusal.HALF_COPIED: (
+        "; pairvol health names its site. Overwrite it from the other site, or restore it. If no better copy exists,"
+        " run pairvol volume accept"
+    ),
     Refusal.NO_SNAPSHOT: (
         "; the log of the overwritten site has the cause. Retry, or use pairvol pair resync, which can continue without"
         " the snapshot"
