@@ -363,13 +363,17 @@ def test_health_suggests_no_resync_during_a_restore(array_pair: ArrayPair, pause
 
 def test_refused_restore_resyncs_only_the_pairs_that_it_has_split(array_pair: ArrayPair) -> None:
     a = array_pair.a
+    quorum, data = a.pairs
+    split_epoch = a.thread.run(data.request(PairRequest(PairVerb.SPLIT, data.serial)))
     pairs = RestoredPairs(a.pairs, [])
     pairs._is_whole_group = False  # these two pairs are in different groups
-    assert [a.status(lun).state for lun in (0, 1)] == [PairState.PSUS, PairState.PAIR]
+
     a.thread.run(pairs.suspend(asyncio.sleep, time.monotonic))
+    assert quorum.replica.state is PairState.PSUS
+
     a.thread.run(pairs.resync(pairs.to_resync, asyncio.sleep))
-    array_pair.wait_until(lambda: a.status(1).state is PairState.PAIR, what="the resync")
-    assert a.status(0).state is PairState.PSUS
+    array_pair.wait_until(lambda: quorum.replica.state is PairState.PAIR, what="the resync")
+    assert (a.status(1).state, a.status(1).epoch) == (PairState.PSUS, split_epoch)
 
 
 async def test_lu_stays_not_ready_while_the_state_restoring_may_be_on_disk(
