@@ -373,6 +373,7 @@ def test_refused_restore_resyncs_only_the_pairs_that_it_has_split(array_pair: Ar
 
     a.thread.run(pairs.resync(pairs.to_resync, asyncio.sleep))
     array_pair.wait_until(lambda: quorum.replica.state is PairState.PAIR, what="the resync")
+    array_pair.wait_until(lambda: a.status(0).state is PairState.PSUS, what="the arming")  # it mirrors, but shows PSUS
     assert (a.status(1).state, a.status(1).epoch) == (PairState.PSUS, split_epoch)
 
 
