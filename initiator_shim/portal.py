@@ -17,6 +17,7 @@ from storage_model.errors import PairvolError, UserError, fix_for_listening
 from storage_model.nexus import ITNexus
 from storage_model.options.address import Address
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
+from storage_model.process.input_throttle import InputThrottle
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
 from storage_model.process.tcp import listen
 
@@ -96,6 +97,8 @@ class ShimPortal:
             CONNECTION_LIMITS, lambda connection: not connection.relay.initiator_name, RelayedConnection.evict
         )
 
+        self._request_throttle = InputThrottle()
+        self.reply_throttle = InputThrottle()
         self._unauthenticated_log = RateLimitedLog(_log, *PRE_LOGIN_LOG_BURSTS)
         self._session_log = RateLimitedLog(_log, *SESSION_LOG_BURSTS)
         self._conflict_log = RateLimitedLog(_log, *PRE_LOGIN_LOG_BURSTS)
@@ -141,7 +144,8 @@ class ShimPortal:
         return self._splice_pipe
 
     def _accept(self) -> asyncio.BaseProtocol:
-        return RelayedConnection(self, self._advertise, self._served_host).host_side
+        connection = RelayedConnection(self, self._advertise, self._served_host)
+        return self._request_throttle.wrap(connection.host_side)
 
     def admit(self, connection: RelayedConnection) -> None:
         self._connections.add(connection)
@@ -157,8 +161,9 @@ class ShimPortal:
         return self._limits.admit_session(connection.host, connection, relay.chap_user, name)
 
     def may_log(self, connection: RelayedConnection) -> bool:
-        """Return True if the log rate limit allows a line about the connection. The limit is stricter before login."""
-        log = self._unauthenticated_log if connection.relay.in_login else self._session_log
+        """Return True if the log rate limit allows a line about the connection. Only hosts share the higher limit."""
+        relay = connection.relay
+        log = self._unauthenticated_log if relay.in_login or relay.is_discovery else self._session_log
         return log.should_log(connection.host)
 
     def connection_closed(self, connection: RelayedConnection) -> None:

@@ -12,7 +12,7 @@ import logging
 import os
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Protocol
+from typing import Protocol, cast
 
 from initiator_shim.arbitration import Decision
 from initiator_shim.relay.relay import Event, LoginStarted, Relay
@@ -20,6 +20,7 @@ from initiator_shim.relay.splice import SplicePipe
 from storage_model.errors import RemoteProtocolError
 from storage_model.nexus import normalise_name
 from storage_model.options.address import Address, is_loopback
+from storage_model.process.input_throttle import InputThrottle, lift_throttle
 from storage_model.process.tcp import connect_loopback
 from storage_model.protocol.pair_cdb import SHARED_SHIM, name_shim
 from storage_model.standards.iscsi_codes import LoginStatus
@@ -41,6 +42,8 @@ class ConnectionOwner(Protocol):
     """
 
     receive_buffer: memoryview
+    reply_throttle: InputThrottle
+    """The throttle for the array's replies to unauthenticated clients, which can let those accumulate."""
 
     @property
     def splice_pipe(self) -> SplicePipe: ...
@@ -75,8 +78,7 @@ class _Side(asyncio.BufferedProtocol):
         self._is_splicing = False  # long segments are arriving: receive only up to the next header
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.Transport)
-        self.transport = transport
+        self.transport = transport = cast(asyncio.Transport, transport)
         self.descriptor = transport.get_extra_info("socket").fileno()
         transport.set_write_buffer_limits(0)  # unsent data has to be copied, so pause as soon as there is any
         self.owner.on_side_connected(self)
@@ -199,12 +201,13 @@ class RelayedConnection:
         """Connect to the array within ``timeout`` seconds. Raises OSError or TimeoutError."""
         if self.relay.is_closed:
             return
+        protocol = self._owner.reply_throttle.wrap(self._array_side)
         async with asyncio.timeout(timeout):
             if is_loopback(address.host):
                 connected = await connect_loopback(address.host, address.port)
-                await self._loop.create_connection(lambda: self._array_side, sock=connected)
+                await self._loop.create_connection(lambda: protocol, sock=connected)
             else:
-                await self._loop.create_connection(lambda: self._array_side, address.host, address.port)
+                await self._loop.create_connection(lambda: protocol, address.host, address.port)
 
     def on_data(self, side: _Side, data: Buffer) -> None:
         """Pass the bytes received from ``side`` through the relay, and forward its output."""
@@ -354,6 +357,10 @@ class RelayedConnection:
 
         timer.cancel()
         self._login_timer = None
+        if not self.relay.is_discovery:  # discovery needs no secret
+            lift_throttle(self.host_side.transport)
+            lift_throttle(self._array_side.transport)
+
         if self._owner.may_log(self):
             where = "for discovery" if self.relay.is_discovery else f"to {self.relay.target_name}"
             _log.info("%s: logged in %s", self._host_label, where)

@@ -19,7 +19,6 @@ from ipaddress import ip_address
 from typing import Any
 
 from storage_model.options.address import is_loopback
-from storage_model.process.connection_limits import EvictingPool
 from storage_model.process.log_rate_limit import LogRateLimit
 
 ACCEPT_BATCH_SIZE = 1
@@ -55,46 +54,6 @@ async def listen(new_protocol: Callable[[], asyncio.BaseProtocol], host: str, po
         server.close()
         raise
     return server
-
-
-def limit_http_connections(new_protocol: Callable[[], asyncio.Protocol]) -> Callable[[], asyncio.Protocol]:
-    """Wrap a factory, so that a connection beyond ``HTTP_CONNECTION_LIMITS`` evicts the oldest of the busiest address.
-
-    An HTTP client reconnects, so idle clients can lock out neither other clients nor the users of other listeners.
-    """
-    pool = EvictingPool[asyncio.Transport](*HTTP_CONNECTION_LIMITS)
-    return lambda: _PooledProtocol(new_protocol(), pool)
-
-
-class _PooledProtocol(asyncio.Protocol):
-    """A wrapper of ``protocol`` that keeps its connection in ``pool``."""
-
-    def __init__(self, protocol: asyncio.Protocol, pool: EvictingPool[asyncio.Transport]) -> None:
-        self._protocol = protocol
-        self._pool = pool
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.Transport)
-        self._entry = get_remote_host(transport), transport
-        if (evicted := self._pool.add(*self._entry)) is not None:
-            evicted.abort()
-        self._protocol.connection_made(transport)
-
-    def connection_lost(self, error: Exception | None) -> None:
-        self._pool.discard(*self._entry)
-        self._protocol.connection_lost(error)
-
-    def data_received(self, data: bytes) -> None:
-        self._protocol.data_received(data)
-
-    def eof_received(self) -> bool | None:
-        return self._protocol.eof_received()
-
-    def pause_writing(self) -> None:
-        self._protocol.pause_writing()
-
-    def resume_writing(self) -> None:
-        self._protocol.resume_writing()
 
 
 def get_remote_host(transport: asyncio.BaseTransport) -> str:

@@ -11,6 +11,7 @@ from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.options.address import Address, split_address
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
+from storage_model.process.input_throttle import InputThrottle
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
 from storage_model.protocol.pair_cdb import is_shim_name
 from target.iscsi.access import AccessControl, AccessRule
@@ -110,6 +111,7 @@ class IscsiPortal:
         self._connections: set[PortalConnection] = set()
         self.logged_in: set[PortalConnection] = set()
         """The connections that have logged in, including discovery sessions."""
+        self._throttle = InputThrottle()
         self._unauthenticated_log = RateLimitedLog(log, *PRE_LOGIN_LOG_BURSTS)
         self._session_log = RateLimitedLog(log, *SESSION_LOG_BURSTS)
         self._connection_limits: ConnectionLimits[PortalConnection] = ConnectionLimits(
@@ -180,7 +182,10 @@ class IscsiPortal:
     async def _listen(self, address: Address, tag: int) -> ListeningSocket:
         factory = PortalConnection if self._trace is None else self._trace.create_connection
         listener = await self._sockets.open(
-            Purpose.PORTAL, address, lambda: factory(self, tag), on_bound_late=self._add_late_address
+            Purpose.PORTAL,
+            address,
+            lambda: self._throttle.wrap(factory(self, tag)),
+            on_bound_late=self._add_late_address,
         )
         self._listeners[listener] = tag
         self.groups.setdefault(tag, PortalGroup(tag))
@@ -309,8 +314,9 @@ class IscsiPortal:
         return refusal
 
     def can_log(self, connection: PortalConnection) -> bool:
-        """Return whether the rate limit allows a log line for the connection. The limit is stricter before login."""
-        rate_limit = self._session_log if connection in self.logged_in else self._unauthenticated_log
+        """Return whether the rate limit allows a log line for the connection. Only hosts share the higher limit."""
+        is_host = connection.login_time > 0  # a discovery session has none, and needs no secret
+        rate_limit = self._session_log if is_host else self._unauthenticated_log
         return rate_limit.should_log(connection.host)
 
     def recheck_access(self, luns: Collection[int]) -> None:

@@ -12,6 +12,7 @@ from typing import Any, Final, Protocol, TypeVar, cast
 
 from storage_model.nexus import ITNexus, normalise_name
 from storage_model.options.address import format_address
+from storage_model.process.input_throttle import lift_throttle
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.iscsi_codes import BHS_LENGTH
 from storage_model.standards.iscsi_pdu import AsyncEvent, LoginStatus
@@ -496,6 +497,8 @@ class PortalConnection(asyncio.BufferedProtocol):
 
     def _receive_into(self, buffer: memoryview) -> int:
         """Read from the socket and return the byte count. Return 0 if no data, or on errors, which asyncio reports."""
+        if self._session is None:  # the input of a login or a discovery session must pass the portal's throttle
+            return 0
         try:
             return os.readv(self._descriptor, (buffer,))
         except OSError:
@@ -839,6 +842,7 @@ class PortalConnection(asyncio.BufferedProtocol):
                 log.info("%s: logged in for discovery, portal group %d", self._name, self.portal_group_tag)
         else:
             self._session = (key, event.nexus)
+            lift_throttle(self._transport)
             self.login_time = time()
             tsih = sessions.add(key, self)
             self._portal.scsi_target.nexus_established(event.nexus, connection.mask)

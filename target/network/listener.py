@@ -1,8 +1,9 @@
 """The listener of the witness, the vault, the join service and the API. [IO]
 
-A new connection is *unauthenticated*. It has a deadline, and competes only with other such connections for a place in
-their pool. The service calls :meth:`Client.admit` when the client has proved its identity, which moves it to a second
-pool. Unauthenticated clients therefore cannot evict a client that has a token, nor hold on to memory.
+A new connection is *unauthenticated*. It has a deadline, its input is throttled, and it competes only with other such
+connections for a place in their pool. The service calls :meth:`Client.admit` when the client has proved its identity,
+which moves it to a second pool. Unauthenticated clients therefore cannot evict a client that has a token, nor hold on
+to memory.
 """
 
 import asyncio
@@ -12,9 +13,11 @@ import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import cast
 
 from storage_model.options.address import Address
 from storage_model.process.connection_limits import EvictingPool
+from storage_model.process.input_throttle import InputThrottle, lift_throttle
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimitedLog
 from storage_model.process.tcp import HTTP_CONNECTION_LIMITS, listen
 from target.network.dialer import describe_network_error
@@ -40,7 +43,7 @@ class Client:
     """Ends the deadline and the limits of an unauthenticated client. Returns False if it has been called before."""
 
 
-class _Connection:
+class _Connection(asyncio.Protocol):
     """A socket, and later its transport. Closing it ends the service's reads, but does not cancel its work."""
 
     def __init__(self, accepted: socket.socket, host: str) -> None:
@@ -48,12 +51,16 @@ class _Connection:
         self.host = host
         self.transport: asyncio.Transport | None = None
 
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        self.socket.close()  # the transport has its own descriptor
+
     def abort(self) -> None:
         if self.transport is not None:
             self.transport.abort()
             return
         with suppress(OSError):  # already disconnected
-            self.socket.shutdown(socket.SHUT_RDWR)  # interrupts a handshake, which has no transport yet
+            self.socket.shutdown(socket.SHUT_RDWR)  # interrupts the wait for the preamble
 
 
 class Listener:
@@ -86,6 +93,7 @@ class Listener:
         self._connections: set[_Connection] = set()
         self._unauthenticated = EvictingPool[_Connection](*HTTP_CONNECTION_LIMITS)
         self._authenticated = EvictingPool[_Connection](MAX_AUTHENTICATED_CLIENTS, MAX_AUTHENTICATED_CLIENTS)
+        self._throttle = InputThrottle()
         self._failures = RateLimitedLog(log, *PRE_LOGIN_LOG_BURSTS)
 
     async def listen(self, address: Address) -> Address:
@@ -160,6 +168,7 @@ class Listener:
             if deadline.cancelled():
                 return False
             deadline.cancel()
+            lift_throttle(connection.transport)
             if connection.host:  # a client of the Unix socket is in that pool from the start
                 self._unauthenticated.discard(connection.host, connection)
                 _add_to_pool(self._authenticated, connection)
@@ -188,12 +197,21 @@ class Listener:
                 raise ValueError("another protocol")
             expected = expected.removeprefix(data)
 
+        # TLS starts in a second step, so that it runs above the throttle. This task resumes before the first read.
+        await loop.connect_accepted_socket(lambda: self._throttle.wrap(connection), connection.socket.dup())
+        transport = connection.transport
+        if transport is None or transport.is_closing():
+            raise ConnectionAbortedError
+
         reader = asyncio.StreamReader(self._buffer_bytes)
         protocol = asyncio.StreamReaderProtocol(reader)
-        context = self._get_context()
-        transport, _ = await loop.connect_accepted_socket(lambda: protocol, connection.socket.dup(), ssl=context)
-        connection.transport = transport
-        connection.socket.close()  # the transport has its own descriptor
+        if (context := self._get_context()) is None:
+            transport.set_protocol(protocol)
+        else:
+            transport = await loop.start_tls(transport, protocol, context, server_side=True)
+            if transport is None or transport.is_closing():
+                raise ConnectionAbortedError
+        protocol.connection_made(transport)
         return reader, asyncio.StreamWriter(transport, protocol, reader, loop)
 
     def _release(self, connection: _Connection) -> None:

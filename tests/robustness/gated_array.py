@@ -133,9 +133,7 @@ class GatedArray:
         return next((one for one in self.portal._connections if one.peer == initiator.name), None)
 
     def transport(self, initiator: RawInitiator) -> asyncio.Transport:
-        transport = self.serving(initiator)._transport
-        assert isinstance(transport, asyncio.Transport)
-        return transport
+        return self.serving(initiator)._transport
 
     def phase(self, initiator: RawInitiator) -> Phase:
         serving = self.serving(initiator)

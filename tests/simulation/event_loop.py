@@ -225,20 +225,19 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self, protocol_factory: Callable[[], asyncio.BaseProtocol], host: str, port: int, **options: Any
     ) -> Any:
         if "sock" in options:
-            return await self._start_tls(protocol_factory(), options["sock"], options["ssl"], is_server=False)
+            return await self._start_tls(protocol_factory(), options["sock"], options["ssl"])
         return await self._connect(protocol_factory, host, port)
 
     async def connect_accepted_socket(  # type: ignore[override]  # it takes a simulated socket
-        self, protocol_factory: Callable[[], asyncio.BaseProtocol], sock: "ConnectedSocket", *, ssl: SSLContext
+        self, protocol_factory: Callable[[], asyncio.BaseProtocol], sock: "ConnectedSocket"
     ) -> Any:
-        return await self._start_tls(protocol_factory(), sock, ssl, is_server=True)
+        protocol = protocol_factory()
+        return sock.attach(protocol), protocol
 
-    async def _start_tls(
-        self, protocol: asyncio.BaseProtocol, sock: "ConnectedSocket", context: SSLContext, *, is_server: bool
-    ) -> Any:
-        """Run asyncio's own TLS on ``sock``. Return the transport and ``protocol`` after the handshake."""
+    async def _start_tls(self, protocol: asyncio.BaseProtocol, sock: "ConnectedSocket", context: SSLContext) -> Any:
+        """Run asyncio's own TLS client on ``sock``. Return the transport and ``protocol`` after the handshake."""
         handshake = self.create_future()
-        layer = SSLProtocol(self, protocol, context, handshake, is_server)
+        layer = SSLProtocol(self, protocol, context, handshake)
         transport = layer._app_transport
         try:
             sock.attach(layer)

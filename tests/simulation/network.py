@@ -107,7 +107,7 @@ class ConnectedSocket(_Socket):
         if self._endpoint.protocol is None:
             self._endpoint.close()
 
-    def attach(self, protocol: asyncio.BaseProtocol) -> None:
+    def attach(self, protocol: asyncio.BaseProtocol) -> "Endpoint":
         """Give this descriptor to a new transport, with ``protocol``."""
         endpoint = self._endpoint
         endpoint.duplicates.discard(self)
@@ -115,6 +115,7 @@ class ConnectedSocket(_Socket):
             raise ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET))
         endpoint.accept(lambda: protocol)
         endpoint.resume_reading()
+        return endpoint
 
 
 class Listener:
@@ -150,6 +151,8 @@ class _Pipe:
 
 class Endpoint(asyncio.Transport):
     """One end of a connection. ``gone`` is set once its process has been killed."""
+
+    _start_tls_compatible = True  # required by loop.start_tls
 
     def __init__(self, network: "Network", process: Process, own: tuple[str, int], peer: tuple[str, int]) -> None:
         super().__init__({"sockname": own, "peername": peer, "socket": ConnectedSocket(self, own)})
@@ -193,6 +196,9 @@ class Endpoint(asyncio.Transport):
 
     def get_write_buffer_size(self) -> int:
         return 0
+
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self.protocol = protocol
 
     def get_protocol(self) -> Any:
         return self.protocol

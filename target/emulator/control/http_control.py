@@ -18,7 +18,8 @@ from storage_model.errors import UserError, fix_for_listening
 from storage_model.options.address import Address, format_address, is_loopback
 from storage_model.options.secret import Secret, has_token
 from storage_model.options.sizes import parse_size
-from storage_model.process.tcp import limit_http_connections, listen
+from storage_model.process.input_throttle import lift_throttle
+from storage_model.process.tcp import listen
 from storage_model.requests import RequestKind
 from storage_model.volume import VolumeError
 from target.api.protocol import JsonObject
@@ -30,6 +31,7 @@ from target.emulator.device_profiles.files import SHIPPED
 from target.emulator.faults.injector import SetFault
 from target.emulator.faults.syntax import parse_faults, parse_seconds
 from target.iscsi.request_history import RequestRecord
+from target.network.web_runner import WebRunner
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 _LUN = r"/luns/{lun:\d{1,5}}"
@@ -63,6 +65,7 @@ async def serving_http_control(
     @web.middleware
     async def authenticate(request: web.Request, handler: Handler) -> web.StreamResponse:
         _check_client(request, token)
+        lift_throttle(request.transport)
         return await handler(request)
 
     application = web.Application(
@@ -71,13 +74,12 @@ async def serving_http_control(
     application.add_routes(routes)
 
     # Handlers are cancelled with their clients, because a wait for the hits of a fault has no timeout of its own.
-    runner = web.AppRunner(application, access_log=None, handler_cancellation=True, shutdown_timeout=0.1)
+    runner = WebRunner(application, handler_cancellation=True, shutdown_timeout=0.1)
     await runner.setup()
-    assert runner.server is not None
 
     try:
         try:
-            listener = await listen(limit_http_connections(runner.server), *address)
+            listener = await listen(runner.create_protocol, *address)
         except OSError as error:
             raise UserError(
                 f"--fault-control {format_address(address)}: cannot listen: {error.strerror}",

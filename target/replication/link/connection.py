@@ -10,9 +10,10 @@ from asyncio.trsock import TransportSocket
 from collections import deque
 from collections.abc import Callable, Iterator
 from math import inf
-from typing import Protocol
+from typing import Protocol, cast
 
 from storage_model.pair.timeouts import LINK_REQUEST_TIMEOUT_SECONDS, PEER_TIMEOUT_SECONDS
+from storage_model.process.input_throttle import lift_throttle
 from storage_model.process.tcp import get_remote_host
 from storage_model.protocol.hello_frames import Hello
 from storage_model.protocol.link_frames import HEADER_LENGTH, MAX_READ_LENGTH, Frame, FrameType
@@ -202,8 +203,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         return self._close_reason or f"{self._owner.sites.peer} closed the connection"
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.Transport)
-        self._transport = transport
+        self._transport = transport = cast(asyncio.Transport, transport)
         transport.set_write_buffer_limits(0)
         self._socket: TransportSocket = transport.get_extra_info("socket")
         self._descriptor = self._socket.fileno()
@@ -262,6 +262,7 @@ class LinkConnection(asyncio.BufferedProtocol):
                 self.reject(mismatch)
                 return False
             self.peer_certificate = tls.peer_certificate
+            lift_throttle(self._transport)
         self._flush()
         return not self._is_securing
 

@@ -25,6 +25,7 @@ from storage_model.pair.timeouts import (
     LINK_STABLE_SECONDS,
     PEER_REQUEST_STALL_SECONDS,
 )
+from storage_model.process.input_throttle import InputThrottle
 from storage_model.process.tcp import disable_tcp_pacing
 from storage_model.protocol.hello_frames import (
     ACTIVE_ACTIVE_FEATURE,
@@ -200,6 +201,7 @@ class LinkTransport:
         self._dialer: asyncio.Task[None] | None = None
         self._disconnect_task: asyncio.Task[None] | None = None
 
+        self._throttle = InputThrottle()
         self._rejections = _RejectionLog()
         self.down_reason = ""
         """The most recent reason why a connection ended or could not be established."""
@@ -280,11 +282,15 @@ class LinkTransport:
         if self._server is not None:
             self._server.close()  # first, because the addresses may overlap; accepted connections stay open
             self._server = None
-        self._server = await self._sockets.open(
-            Purpose.LINK, Address(*address), lambda: LinkConnection(self), should_accept=False
-        )
+        self._server = await self._sockets.open(Purpose.LINK, Address(*address), self._accept, should_accept=False)
         if self._is_started:
             await self._server.accept()
+
+    def _accept(self) -> asyncio.BaseProtocol:
+        connection = LinkConnection(self)
+        if self.tls is None:  # there is no authentication to wait for
+            return connection
+        return self._throttle.wrap(connection)
 
     def reconfigure(self, peers: Sequence[tuple[str, int]], tls: LinkTls | None) -> None:
         """Use these settings for all further connections, and test them. The established connection stays up."""

@@ -14,13 +14,13 @@ from aiohttp import web
 from storage_model.errors import UserError
 from storage_model.options.address import Address, is_loopback, split_address
 from storage_model.options.secret import Secret, has_token
-from storage_model.process.tcp import limit_http_connections
 from target.array.array import Array
 from target.array.report import enable_statistics
 from target.management.commands.status_document import build_status
 from target.management.services.web import load_history
 from target.management.services.web.metrics import render_metrics
 from target.network.listening_sockets import ListeningSocket, Purpose
+from target.network.web_runner import WebRunner
 from target.runtime.background_tasks import BackgroundTasks
 from target.scsi.unit.io_statistics import IoStatistics
 
@@ -64,7 +64,7 @@ class WebServer:
         self._peer_status_expiry = 0.0
         self._peer_url = peer_url.rstrip("/")
         self._client: aiohttp.ClientSession | None = None
-        self._runner: web.AppRunner | None = None
+        self._runner: WebRunner | None = None
         self._listener: ListeningSocket | None = None
         self._needs_token = True
         self._load = load_history.LoadHistory(time.monotonic())
@@ -86,11 +86,9 @@ class WebServer:
             ]
         )
 
-        self._runner = web.AppRunner(app, access_log=None, handle_signals=False)
+        self._runner = WebRunner(app)
         await self._runner.setup()
-        assert self._runner.server is not None
-        new_protocol = limit_http_connections(self._runner.server)
-        self._listener = await self._array.sockets.open(Purpose.WEB, address, new_protocol)
+        self._listener = await self._array.sockets.open(Purpose.WEB, address, self._runner.create_protocol)
 
         self._client = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(_PEER_TIMEOUT_SECONDS))
         self._tasks.add(asyncio.create_task(self._sample_load_forever()))
@@ -124,8 +122,13 @@ class WebServer:
 
     @web.middleware
     async def _authenticate(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        refusal = self._refuse(request)
-        response = await handler(request) if refusal is None else refusal
+        # Every request is short, so even a client with the password stays throttled.
+        response: web.StreamResponse | None = self._refuse(request)
+        if response is None:
+            await self._array.report_turns.take()  # on loopback, any user can request reports without a password
+            response = await handler(request)
+        else:
+            response.force_close()  # discards any pipelined requests
         response.headers.update(_HEADERS)
         return response
 
@@ -156,7 +159,6 @@ class WebServer:
 
     async def _get_metrics(self, request: web.Request) -> web.Response:
         turns = self._array.report_turns
-        await turns.take()
         status = build_status(self._array)
         units = dict(self._array.units)  # a reload may remove one meanwhile
 

@@ -15,6 +15,7 @@ from initiator_shim.relay.connection import RelayedConnection
 from initiator_shim.relay.relay import ArbitrationNeeded, Event, LoginStarted
 from initiator_shim.relay.splice import SplicePipe
 from storage_model.options.address import Address
+from storage_model.process.input_throttle import InputThrottle
 from storage_model.protocol.pair_cdb import SHARED_SHIM, SHIM_LOGIN_KEY
 from storage_model.standards.iscsi_pdu import (
     DataInPdu,
@@ -52,6 +53,7 @@ class Portal:
     array: Address = field(default_factory=lambda: Address("127.0.0.1", 0))
     receive_buffer: memoryview = field(default_factory=lambda: memoryview(bytearray(1 << 16)))
     splice_pipe: "CountingSplicePipe" = field(default_factory=lambda: CountingSplicePipe())
+    reply_throttle: InputThrottle = field(default_factory=InputThrottle)
     connections: list[RelayedConnection] = field(default_factory=list)
     events: list[Event] = field(default_factory=list)
     dialling: set[asyncio.Task[None]] = field(default_factory=set)
