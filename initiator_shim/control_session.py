@@ -46,13 +46,9 @@ class ControlSession:
         self._ready = asyncio.Event()
         self._reconnect_task: asyncio.Task[None] | None = None
 
-    async def start(self, *, must_connect: bool) -> None:
-        """Start the background task that keeps the session logged in.
-
-        With ``must_connect``, log in first, and raise SessionError if that fails.
-        """
-        if must_connect:
-            await self._open()
+    async def start(self) -> None:
+        """Log in, and start the background task that keeps the session logged in. Raises SessionError."""
+        await self._open()
         self._reconnect_task = asyncio.create_task(self._keep_open(), name=f"control session {self.target_name}")
 
     async def stop(self) -> None:

@@ -5,16 +5,17 @@ import logging
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from initiator_shim.arbitration import Decision, arbitrate, describe_decision, withdraw_claim
 from initiator_shim.control_session import ControlSession
+from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import describe_os_error, parse_redirection
 from initiator_shim.relay.connection import RelayedConnection
 from initiator_shim.relay.relay import ArbitrationNeeded, LoginStarted, Redirected
 from initiator_shim.relay.splice import SplicePipe
 from storage_model.errors import PairvolError, UserError, fix_for_listening
-from storage_model.nexus import ITNexus
+from storage_model.nexus import ITNexus, normalise_name
 from storage_model.options.address import Address
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
 from storage_model.process.input_throttle import InputThrottle
@@ -27,6 +28,7 @@ CONNECTION_LIMITS = PortalLimits(sessions=256, logins=(128, 96), discovery_sessi
 RECEIVE_BUFFER_BYTES = 256 << 10
 MAX_REDIRECTS = 64
 MAX_TARGETS = 64
+_REDIRECT_SECONDS = 10.0
 _MAX_PENDING_WITHDRAWALS = 64
 _MAX_REMEMBERED_REFUSALS = 256
 _WITHDRAW_RETRY_SECONDS = 1.0
@@ -63,8 +65,17 @@ class _ClaimLock:
     users: int = 0
 
 
+class _Redirect(NamedTuple):
+    """The address for a host's next login, until the event loop's time ``expires_at``."""
+
+    address: Address
+    expires_at: float
+
+
 class ShimPortal:
-    """The listener for the host's initiator. ``controls`` holds a started control session for each array target.
+    """The listener for the host's initiator. ``controls`` has the started control sessions, by normalised target name.
+
+    Every user of the host can connect, so a connection changes no shared state until the array has authenticated it.
 
     ``advertise`` is the address given to hosts; if it is None, the local address of each connection is used.
     ``served_host`` is the initiator name of the shim's own host, or "" if the shim has no token. ``deadline`` is the
@@ -107,7 +118,7 @@ class ShimPortal:
         self._tasks: set[asyncio.Task[None]] = set()
         self._claim_locks: dict[_HostKey, _ClaimLock] = {}
         self._withdrawals: set[_ClaimKey] = set()  # the lost claims whose WITHDRAW is being retried
-        self._redirects: dict[str, Address] = {}  # by initiator name: the address for its next login
+        self._redirects: dict[str, _Redirect] = {}  # by initiator name
 
     async def listen(self, address: Address) -> Address:
         """Start accepting connections, and return the bound address and port. Raises UserError on failure."""
@@ -157,7 +168,10 @@ class ShimPortal:
         Called only after the array has accepted the login, so that a client cannot use up another host's quota.
         """
         relay = connection.relay
-        name = None if relay.is_discovery else relay.nexus.initiator_name
+        name = None
+        if not relay.is_discovery:
+            name = relay.nexus.initiator_name
+            self._redirects.pop(relay.initiator_name, None)
         return self._limits.admit_session(connection.host, connection, relay.chap_user, name)
 
     def may_log(self, connection: RelayedConnection) -> bool:
@@ -190,38 +204,37 @@ class ShimPortal:
             _log.error("internal error in a background task of the shim", exc_info=error)
 
     async def _on_login_started(self, connection: RelayedConnection, event: LoginStarted) -> None:
-        if event.target_name is not None and event.target_name not in self._controls:
-            await self._open_control_session(event.target_name)
-        address = self._redirects.pop(event.initiator_name, self._array)
+        address = self._array
+        redirect = self._redirects.get(event.initiator_name)
+        if redirect is not None and asyncio.get_running_loop().time() < redirect.expires_at:
+            address = redirect.address
+
         try:
             await connection.connect_array(address, _CONNECT_TIMEOUT_SECONDS)
         except (OSError, TimeoutError) as error:
             connection.close(f"the array at {address} is unreachable: {str(error) or 'connection timed out'}")
 
-    async def _open_control_session(self, target_name: str) -> None:
-        """Open the shim's own session for pair-control commands to an array target that was not known at startup.
-
-        A failure is ignored, because the array itself rejects the host's login if the target does not exist.
-        """
+    async def open_control_session(self, target_name: str) -> ControlSession:
+        """Return the shim's own session with a target, and log in if it has none yet. Raises SessionError."""
+        key = normalise_name(target_name)
+        if key in self._controls:
+            return self._controls[key]
         if len(self._controls) >= MAX_TARGETS:
-            return
+            raise SessionError(f"the shim already serves {MAX_TARGETS} targets")
 
         control = self._new_control(target_name)
-        try:
-            await control.start(must_connect=True)
-        except PairvolError:
-            return
+        await control.start()
 
-        # A concurrent login may have opened a session with the same target during the await.
-        if target_name in self._controls:
+        # Another task may have opened a session with the same target during the await.
+        if self._controls.setdefault(key, control) is not control:
             await control.stop()
-        else:
-            self._controls[target_name] = control
+        return self._controls[key]
 
     def _on_redirected(self, event: Redirected) -> None:
         """Remember the address to which the array redirected a login (RFC 7143 §11.13.5).
 
-        The shim relays that initiator's next connection to this address.
+        The array does so only after the authentication. The shim relays the connections with that initiator name to
+        this address, until one of them logs in.
         """
         try:
             address = parse_redirection(event.address)
@@ -231,7 +244,8 @@ class ShimPortal:
 
         if len(self._redirects) >= MAX_REDIRECTS:
             self._redirects.pop(next(iter(self._redirects)))
-        self._redirects[event.initiator_name] = address
+        expires_at = asyncio.get_running_loop().time() + _REDIRECT_SECONDS
+        self._redirects[event.initiator_name] = _Redirect(address, expires_at)
 
     async def _arbitrate(self, connection: RelayedConnection, event: ArbitrationNeeded) -> None:
         """Arbitrate a RESERVE whose response the relay is holding, then send the host GOOD or RESERVATION CONFLICT.
@@ -240,18 +254,19 @@ class ShimPortal:
         """
         deadline = LoopDeadline(self._deadline)
         relay = connection.relay
-        target_name = relay.target_name or ""
-        control = self._controls.get(target_name)
-        if control is None:
-            _log.error(
-                "RESERVE of LUN %d refused: no control session with %s; closing the connection", event.lun, target_name
-            )
-            connection.close("a RESERVE could not be arbitrated")  # the array drops the nexus and its reservation
-            return
+        target_name = normalise_name(relay.target_name or "")
 
-        nexus = replace(event.nexus, target_port=control.target_port)
-        key = (target_name, nexus, event.lun)
-        async with self._lock_claim(key):
+        async with self._lock_claim((target_name, event.nexus, event.lun)):
+            try:
+                control = await self.open_control_session(target_name)
+            except PairvolError as error:
+                text = "RESERVE of LUN %d refused: no control session with %s: %s; closing the connection"
+                _log.error(text, event.lun, target_name, error)
+                connection.close("a RESERVE could not be arbitrated")  # the array drops the nexus and its reservation
+                return
+
+            nexus = replace(event.nexus, target_port=control.target_port)
+            key = (target_name, nexus, event.lun)
             self._withdrawals.discard(key)  # this arbitration replaces any pending WITHDRAW retry
             decision = await arbitrate(control, nexus, event.lun, deadline, lambda: relay.is_reserve_pending(event.itt))
             # No await may come before the response, or the host could abort a RESERVE that has already won.

@@ -11,7 +11,13 @@ from initiator_shim.arbitration import Decision
 from initiator_shim.config import ShimConfig
 from initiator_shim.control_session import ControlSession
 from initiator_shim.event_bus import ShimEventBus
-from initiator_shim.initiator.session_errors import LoginRefused, SessionError, access_rule_hint
+from initiator_shim.initiator.session_errors import (
+    CommandTimeout,
+    LoginRefused,
+    SessionError,
+    SessionLost,
+    access_rule_hint,
+)
 from initiator_shim.initiator.transport import IscsiSession, discover
 from initiator_shim.pair_client import PairCommandFailed, report_array, report_pair_status
 from initiator_shim.portal import DecisionListener, ShimPortal
@@ -28,22 +34,23 @@ from storage_model.standards.iscsi_codes import LoginStatus
 
 _STATUS_TIMEOUT_SECONDS = 10.0
 _PROBE_TIMEOUT_SECONDS = 2.0
+_RETRY_SECONDS = 1.0
 _HOST_ADD_ADVICE = "start the shim with the token that pairvol host add prints"
 
 _log = logging.getLogger("pairvol.shim")
 
 
 @asynccontextmanager
-async def serve_shim(config: ShimConfig) -> AsyncIterator[tuple[str, ...]]:
+async def serve_shim(config: ShimConfig, *, should_wait: bool = False) -> AsyncIterator[tuple[str, ...]]:
     """Run the shim for the duration of the block, and yield the URLs of its logical units.
 
-    Raises UserError if the shim cannot start.
+    Raises UserError if the shim cannot start. With ``should_wait``, an array that is down only delays the start.
     """
-    name = config.initiator_name
-    isid = b"\x80" + secrets.token_bytes(5)  # RFC 7143 §11.12.5, type 10b: random, new for each start
 
     def new_control(target_name: str) -> ControlSession:
-        return ControlSession(config.array, target_name, name, isid, config.chap)
+        # With the same ISID, the sessions with two names of one target would reinstate each other for ever.
+        isid = b"\x80" + secrets.token_bytes(5)  # RFC 7143 §11.12.5, type 10b: random
+        return ControlSession(config.array, target_name, config.initiator_name, isid, config.chap)
 
     controls: dict[str, ControlSession] = {}
     bus = ShimEventBus(config.broker, config.name) if config.broker else None
@@ -56,37 +63,71 @@ async def serve_shim(config: ShimConfig) -> AsyncIterator[tuple[str, ...]]:
     async with AsyncExitStack() as cleanup:
         # Cleanup runs in reverse: the portal stops first, because it needs these sessions to withdraw claims.
         cleanup.push_async_callback(_stop_all, controls)
-        try:
-            for target_name in await _list_targets(config):
-                controls[target_name] = new_control(target_name)
-                await controls[target_name].start(must_connect=True)
-            address = await portal.listen(config.listen)
-            cleanup.push_async_callback(portal.stop)
-            await _check_volumes(config, controls.values())
-        except SessionError as error:
-            raise _explain_failure(config, error) from None
+
+        # Listen first, so that no other user can take the port and pose as the array while that is down.
+        address = await portal.listen(config.listen)
+        cleanup.push_async_callback(portal.stop)
+        await _connect(config, portal, should_wait=should_wait)
 
         if bus is not None:
             cleanup.push_async_callback(_cancel_and_wait, asyncio.create_task(bus.run()))
 
-        units = ((target_name, lun) for target_name, control in controls.items() for lun in control.luns)
+        units = ((control.target_name, lun) for control in controls.values() for lun in control.luns)
         yield tuple(f"iscsi://{address}/{target_name}/{lun}" for target_name, lun in units)
 
 
 async def run(config: ShimConfig) -> None:
     """Serve until SIGINT or SIGTERM. Raises UserError if the shim cannot start."""
     log_accept_failures(_log)
-    stop = asyncio.Event()
-    loop = asyncio.get_running_loop()
-    for signal_number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(signal_number, stop.set)
+    serving = asyncio.create_task(_serve_until_cancelled(config))
 
-    async with serve_shim(config) as urls:
+    def stop() -> None:
+        if not serving.cancelling():  # a second signal must not interrupt the withdrawal of claims
+            serving.cancel()
+            sd_notify("STOPPING=1")
+
+    for signal_number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(signal_number, stop)
+    with suppress(asyncio.CancelledError):
+        await serving
+
+
+async def _serve_until_cancelled(config: ShimConfig) -> None:
+    async with serve_shim(config, should_wait=True) as urls:
         lock_loaded_code()
         print_checked(*urls, "ready")
         sd_notify("READY=1")
-        await stop.wait()
-        sd_notify("STOPPING=1")
+        await asyncio.Future()
+
+
+async def _connect(config: ShimConfig, portal: ShimPortal, *, should_wait: bool) -> None:
+    """Open a control session with each target, and check the volumes. Raises UserError."""
+    is_waiting = False
+    while True:
+        try:
+            controls = [await portal.open_control_session(name) for name in await _list_targets(config)]
+            await _check_volumes(config, controls)
+            break
+        except SessionError as error:
+            failure = _explain_failure(config, error)
+            if not should_wait or not _is_outage(error):
+                raise failure from None
+
+        if not is_waiting:
+            is_waiting = True
+            _log.warning("waiting for the array: %s", failure)
+            sd_notify("READY=1")  # the boot, and the login at the other site, must not wait for this array
+        await asyncio.sleep(_RETRY_SECONDS)
+
+    if is_waiting:
+        _log.info("array %s: unreachable -> connected", config.array)
+
+
+def _is_outage(error: SessionError) -> bool:
+    """Return True if the array is down or busy, and False if it refuses the shim's settings."""
+    if isinstance(error, LoginRefused):
+        return error.status >= LoginStatus.TARGET_ERROR
+    return isinstance(error, SessionLost | CommandTimeout)
 
 
 async def _list_targets(config: ShimConfig) -> list[str]:

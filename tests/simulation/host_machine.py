@@ -81,7 +81,7 @@ class HostMachine(ABC):
         control = new_control(IQN)
         while True:
             try:
-                await control.start(must_connect=True)
+                await control.start()
                 break
             except PairvolError:
                 await asyncio.sleep(0.5)

@@ -37,9 +37,9 @@ rules needs no token, but --array and any CHAP options. --systemd also installs 
 
 Point the host's iSCSI initiator at --listen instead of the array. All commands pass through unchanged, except that a
 RESERVE of a quorum volume is arbitrated between the two arrays: at most one host across both sites gets GOOD, and
-all others get RESERVATION CONFLICT.
+all others get RESERVATION CONFLICT. If the array is down, the shim keeps its port and waits.
 
-exit status: 0 after SIGINT or SIGTERM; 2 for invalid arguments, or if the array is unreachable or refuses the shim
+exit status: 0 after SIGINT or SIGTERM; 2 for invalid arguments, or if the array refuses the shim
 """
 
 

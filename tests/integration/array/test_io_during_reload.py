@@ -106,7 +106,7 @@ async def test_shim_logs_in_while_a_reload_holds_the_first_lun(array: Array, mon
     tasks.close()
     address = split_address(array.portal.addresses[0], ISCSI_PORT)
     session = ControlSession(address, array.config.iqn, NEXUS.initiator_name, bytes(6))
-    await session.start(must_connect=True)
+    await session.start()
     await session.stop()
     assert results[0] == TaskOutcome(ScsiStatus.TASK_SET_FULL)
     assert session.luns == [0]

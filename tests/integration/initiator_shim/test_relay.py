@@ -5,7 +5,7 @@ import signal
 import socket
 import sys
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -13,6 +13,7 @@ import pytest
 from initiator_shim.initiator.transport import discover
 from scripts.harness.configuration import PairSpec
 from storage_model.standards.scsi_task import TaskFunction
+from target.testing.harness.processes import ChildProcess, free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
 from tests.support.client_tools import run
@@ -150,13 +151,21 @@ async def test_invalid_arguments_give_a_one_line_error(tmp_path: Path) -> None:
                 2,
                 f"pairvol: --listen 127.0.0.1:{unused_port}: Address already in use; choose another address or port\n",
             )
-    status, output = await run(*command, "--array", f"127.0.0.1:{unused_port}", "--listen", "127.0.0.1:0")
-    assert status == 2
-    assert output.startswith(f"pairvol: --array 127.0.0.1:{unused_port}: cannot connect") and output.count("\n") == 1
     for wrong in (["--array", "somewhere"], ["--deadline", "0"], ["--broker", "http://h"], ["--name", "a/b"]):
         status, output = await run(*command, *wrong)
         assert status == 2
         assert output.startswith(f"pairvol: {wrong[0]}") and output.count("\n") == 1
+
+
+async def test_shim_that_waits_for_its_array_logs_the_cause_and_can_be_stopped(tmp_path: Path) -> None:
+    array = f"127.0.0.1:{free_port()}"
+    command = [sys.executable, "-m", "target", "shim", "--array", array, "--listen", "127.0.0.1:0"]
+    process = await ChildProcess.start("shim", command, tmp_path)
+    try:
+        await wait_until(lambda: f"--array {array}: cannot connect" in process.log.read_text(), within=60)
+    finally:
+        await process.end()
+    assert process.exit_status == 0
 
 
 async def test_garbage_from_one_client_does_not_affect_other_sessions(tmp_path: Path) -> None:
@@ -165,11 +174,11 @@ async def test_garbage_from_one_client_does_not_affect_other_sessions(tmp_path: 
         for garbage in (b"GET / HTTP/1.1\r\n\r\n" * 10, bytes(200), b"\xff" * 4096, b"\x43"):
             reader, writer = await asyncio.open_connection("127.0.0.1", running.port)
             writer.write(garbage)
-            writer.write_eof()
             async with asyncio.timeout(10):
-                await reader.read()
-            writer.close()
-            await writer.wait_closed()
+                with suppress(OSError):  # a close with unread garbage is a reset
+                    writer.write_eof()
+                    await reader.read()
+            writer.transport.abort()
         assert (await host.execute(0, bytes(6))).status == GOOD
         assert "Traceback" not in running.log
         host.close()
