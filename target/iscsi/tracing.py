@@ -6,6 +6,8 @@ The log and the history disable the fast path so that no command is missed. Untr
 
 import asyncio
 import logging
+import os
+import stat
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -57,11 +59,23 @@ class Trace:
 
 def _new_capture(path: Path) -> BinaryIO:
     try:
-        file = path.open("wb", buffering=0)
+        file = open(path, "wb", buffering=0, opener=_open_private)  # noqa: SIM115 - Trace.close
         file.write(file_header())
     except OSError as error:
         raise UserError(f"--trace {path}: {error.strerror}", fix=fix_for_file(error)) from None
     return file
+
+
+def _open_private(path: str, flags: int) -> int:
+    """Open a capture for this user alone, because it has the hosts' data and their CHAP exchanges. Raises OSError."""
+    descriptor = os.open(path, flags, 0o600)
+    try:
+        if stat.S_ISREG(os.fstat(descriptor).st_mode):  # not a device, or a pipe to Wireshark
+            os.fchmod(descriptor, 0o600)  # an existing file would keep its mode
+    except OSError:
+        os.close(descriptor)
+        raise
+    return descriptor
 
 
 class TracedConnection(PortalConnection):

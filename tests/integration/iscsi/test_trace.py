@@ -5,7 +5,10 @@ import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
+from target.iscsi.tracing import Trace
 from tests.support.array_command import ANY, assert_user_error
 from tests.support.array_process import HOST, running_array
 
@@ -56,3 +59,13 @@ async def test_packet_capture_is_decoded_by_tshark(tmp_path: Path, require_tool:
 def test_unwritable_trace_file_is_a_user_error(tmp_path: Path) -> None:
     file = tmp_path / "none" / "trace.pcapng"
     assert_user_error([*ANY, "--volume", "64MiB", "--trace", str(file)], f"--trace {file}: No such file")
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_only_its_owner_can_read_a_capture(tmp_path: Path, exists: bool) -> None:
+    capture = tmp_path / "trace.pcapng"
+    if exists:
+        capture.touch()
+        capture.chmod(0o666)
+    Trace([str(capture)]).close()
+    assert capture.stat().st_mode & 0o777 == 0o600
