@@ -1,5 +1,6 @@
 """The array's web server and metrics, tested with Prometheus."""
 
+import asyncio
 import base64
 import json
 import re
@@ -9,6 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import aiohttp
 import pytest
@@ -220,3 +222,12 @@ async def test_example_configuration_of_prometheus_scrapes_both_sites_and_alerts
             await until_found('ALERTS{alertname="PairvolLinkDown"}', "berlin")
         finally:
             await prometheus.kill()
+
+
+async def test_malformed_request_is_not_logged(tmp_path: Path) -> None:
+    async with array_with_web_ui(tmp_path) as (array, url):
+        reader, writer = await asyncio.open_connection("127.0.0.1", urlsplit(url).port)
+        with closing(writer):
+            writer.write(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer sesame\r\r\n\r\n")
+            assert b" 400 " in await reader.read()
+    assert "sesame" not in array.log and "Traceback" not in array.log
