@@ -1,10 +1,17 @@
-"""The question with which a command on a terminal has its losses confirmed. [IO]"""
+"""A command's standard input: a token, and the answer with which an operator confirms its losses. [IO]"""
 
 import signal
 import sys
 
 from storage_model.errors import NotConfirmed
 from target.api.plan import Consent, Plan
+
+_MAX_TOKEN_LENGTH = 16 << 10
+
+
+def read_token(argument: str) -> str:
+    """Return the token that ``argument`` gives. "-" reads it from standard input, which other users cannot see."""
+    return sys.stdin.read(_MAX_TOKEN_LENGTH) if argument == "-" else argument
 
 
 def can_ask() -> bool:

@@ -2,7 +2,6 @@
 
 import argparse
 import os
-import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -10,6 +9,7 @@ from datetime import UTC, datetime
 from storage_model.options.sizes import format_bytes
 from target.api.commands.schedule import ScheduleResult
 from target.api.health_report import suggest_backup_repair
+from target.api.prompt import read_token
 from target.backup.model.protocol import RecoveryPoint
 from target.backup.model.requests import (
     BACKUP_ADD,
@@ -69,16 +69,12 @@ example:
   pairvol backup promote shop"""
 
 
-def _read_token(text: str) -> str:
-    return sys.stdin.read(4096) if text == "-" else text
-
-
 def _add_name(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", help=NAME_HELP)
 
 
 def _read_vault(text: str) -> str:
-    return os.path.abspath(text) if "/" in text or os.path.isdir(text) else _read_token(text)
+    return os.path.abspath(text) if "/" in text or os.path.isdir(text) else read_token(text)
 
 
 def _add_vault_option(parser: argparse.ArgumentParser) -> None:
@@ -89,7 +85,7 @@ def _add_vault_option(parser: argparse.ArgumentParser) -> None:
 def _add_add_arguments(parser: argparse.ArgumentParser) -> None:
     _add_name(parser)
     text = "the vault's token, or - to read it from standard input"
-    parser.add_argument("token", nargs="?", type=_read_token, metavar="TOKEN", help=text)
+    parser.add_argument("token", nargs="?", type=read_token, metavar="TOKEN", help=text)
     parser.add_argument("--every", metavar="INTERVAL", help=f"such as 5min, 1h or 1d (default: {DEFAULT_INTERVAL})")
     parser.add_argument("--at", metavar="TIME", help=AT_HELP)
     parser.add_argument("--rate", metavar="SIZE", help="bytes per second, such as 20M (default: unlimited)")

@@ -205,7 +205,8 @@ class Reader:
         pattern = re.escape(command).replace("TOKEN", r"\w+")
         printed = re.search(f"^{pattern}$", self.host_instructions[host], re.MULTILINE)
         assert printed is not None, f"host add did not print {command!r} for {host}"
-        return await self.serve(printed[0].replace("--systemd", "--listen 127.0.0.1:0"))
+        echo, _, shim = printed[0].replace("--systemd", "--listen 127.0.0.1:0").partition(" | ")
+        return await self.serve(f"{shim} < <({echo})")  # without a pipeline, the shim gets the signal that stops it
 
     async def run_python(self, text: str) -> None:
         """Run a Python block. If its first line names a file, save it there, and run it with pytest if it has tests."""

@@ -74,7 +74,7 @@ its paths, or reboot the host. The array cannot check that you have done so. The
 that it prints. A host that had logged out before the WWID changed normally needs no reattach.
 """
 _VOLUME_ADVICE = {SURPLUS_WORD: "--volume before the names of volumes"}
-_START_SHIM = "pairvol shim --systemd {}"
+_START_SHIM = "echo {} | pairvol shim --systemd -"  # echo is built into the shell, so no process has the token
 _STOP_SHIM = "systemctl disable --now pairvol-shim"
 # Not in the array's unit, because a store on a network mount needs the opposite order. Until the first reboot
 # after the logins, open-iscsi.service is inactive, and only remote-fs-pre.target orders the mounts.

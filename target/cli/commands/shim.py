@@ -22,6 +22,7 @@ from storage_model.process.memory_pressure import become_io_flusher
 from storage_model.process.secret_files import read_secret_file
 from storage_model.process.service import configure_logging
 from storage_model.process.standard_streams import non_blocking_streams
+from target.api.prompt import read_token
 from target.cli.systemd import SHIM_SERVICE, install_file
 from target.command_line.command import LocalCommand
 
@@ -45,7 +46,12 @@ exit status: 0 after SIGINT or SIGTERM; 2 for invalid arguments, or if the array
 
 def _add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of ``pairvol shim``."""
-    parser.add_argument("token", nargs="?", metavar="TOKEN", help="this host's token, from pairvol host add")
+    parser.add_argument(
+        "token",
+        nargs="?",
+        metavar="TOKEN",
+        help="this host's token, from pairvol host add; - reads it from standard input",
+    )
     parser.add_argument(
         "--token-file", metavar="FILE", help="read the token from this file, to keep it out of the process list"
     )
@@ -114,7 +120,7 @@ def build_configuration(args: argparse.Namespace) -> ShimConfig:
 
 def _read_token(args: argparse.Namespace) -> ShimToken | None:
     if args.token_file is None:
-        return None if args.token is None else ShimToken.decode(args.token)
+        return None if args.token is None else ShimToken.decode(read_token(args.token))
     if args.token is not None:
         raise UserError("--token-file cannot be combined with TOKEN", fix="omit one of them")
     source = SecretSource(args.token_file, key_label="--token-file", separator=" ")

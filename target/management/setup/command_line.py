@@ -3,7 +3,6 @@
 import argparse
 import asyncio
 import os
-import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,6 +11,7 @@ from storage_model.options.address import Address, is_wildcard_address, parse_ho
 from storage_model.options.token import JoinToken
 from storage_model.process.locations import default_state_dir
 from target.api.plan import Consent
+from target.api.prompt import read_token
 from target.api.protocol import JsonObject
 from target.catalog.witness import WitnessSettings
 from target.configuration.config import check_iqn
@@ -98,7 +98,7 @@ def run_command(args: argparse.Namespace) -> JsonObject:
             raise UserError("--keep and --vault-port require --vault", fix="add --vault")
         return commands.init(state_dir, options, _read_witness(args))
 
-    token = JoinToken.decode(sys.stdin.read(4096) if args.token == "-" else args.token)  # noqa: S105 - stdin
+    token = JoinToken.decode(read_token(args.token))
     options = _site_options(args)
     files = _parse_files(args.file)
     return asyncio.run(

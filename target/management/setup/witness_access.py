@@ -7,12 +7,12 @@ and is from then on the only CA that the arrays trust for the witness. The secre
 import asyncio
 import secrets
 import ssl
-import sys
 from collections.abc import Sequence
 
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret
 from storage_model.options.token import WitnessToken
+from target.api.prompt import read_token
 from target.catalog.witness import WitnessSettings
 from target.configuration.credentials import load_witness_credentials
 from target.configuration.witness import WitnessConfig
@@ -36,7 +36,7 @@ def find_token(words: Sequence[str], etcd_options: Sequence[str]) -> WitnessToke
     if not others:
         return None
 
-    token = WitnessToken.decode(sys.stdin.read(4096) if others[0] == "-" else others[0])
+    token = WitnessToken.decode(read_token(others[0]))
     if len(words) > 1:
         raise UserError("a witness token cannot be combined with another witness", fix="give one token, or etcd's URLs")
     if etcd_options:

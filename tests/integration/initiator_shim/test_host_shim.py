@@ -1,6 +1,8 @@
 """The shim that ``pairvol host add`` admits belongs to its host, and is that host's only way to the quorum disk."""
 
+import asyncio
 import re
+import socket
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -158,7 +160,7 @@ async def test_host_add_prints_the_shim_and_the_login_through_it(lab: QuorumSite
 
     login = re.compile(r"-T (\S+) -p (\S+),\d+ -o new")
     text = await lab.run(f"host add {NODE} --volume quorum --near paris")
-    (command,) = re.findall(r"^pairvol shim --systemd \w+$", text, re.MULTILINE)
+    (command,) = re.findall(r"^echo \w+ \| pairvol shim --systemd -$", text, re.MULTILINE)
     assert login.findall(text) == [(paris.iqn, "127.0.0.1:3261")]
     assert f"/dev/disk/by-path/ip-127.0.0.1:3261-iscsi-{paris.iqn}-lun-0" in text
     assert "multipath" not in text and "iscsid.conf" not in text
@@ -184,7 +186,7 @@ async def test_refused_shim_prints_one_line_with_the_fix(lab: QuorumSites) -> No
         "another array.*; omit --array", node1.token, "--array", f"127.0.0.1:{lab.sites.paris.port}"
     )
 
-    (token,) = re.findall(r"shim --systemd (\w+)", await lab.run("host set node1 --new-secret"))
+    (token,) = re.findall(r"echo (ps1\w+)", await lab.run("host set node1 --new-secret"))
     await assert_shim_fails(f"refused the token: authentication failure; pairvol host add {NODE}", node1.token)
     await lab.run("volume remove quorum --erase")  # a running shim does not count as a user
     await assert_shim_fails("has no quorum disk", token)
@@ -251,3 +253,33 @@ async def test_removal_of_a_shim_names_its_host(lab: QuorumSites) -> None:
     assert refused.status == 2 and f"is the shim of {NODE}" in refused.error
     refused = await lab.sites.berlin.cli("host", "add", name_shim(NODE))
     assert refused.status == 2 and "add its host instead" in refused.error
+
+
+async def test_target_name_in_capitals_does_not_disturb_the_control_session(lab: QuorumSites) -> None:
+    node = await lab.add_host("node1", "berlin")
+    target = node.shim.iqn.upper()
+    for name in (target, "iqn.2026-11.org.example:unknown"):
+        with pytest.raises(LoginRefused):
+            await IscsiSession.connect(*node.shim.address, name, node.iqn)
+
+    session = await IscsiSession.connect(*node.shim.address, target, node.iqn, chap=node.chap)
+    assert await send(session, RESERVE_6) == GOOD
+    await session.logout()
+    assert lab.sites.berlin.log.count(f"({name_shim(node.iqn)})") == 1, "the shim logs in only at its start"
+
+
+async def test_shim_keeps_its_port_until_its_array_returns(lab: QuorumSites) -> None:
+    node = await lab.add_host("node1", "berlin")
+    await node.shim.stop()
+    await lab.sites.berlin.stop()
+
+    port = free_port()
+    node.shim.arguments = [node.token, f"--listen=127.0.0.1:{port}"]
+    starting = asyncio.create_task(node.shim.start())
+    await wait_until(lambda: "waiting for the array" in node.shim.log, within=TIMEOUT_SECONDS)
+    with pytest.raises(OSError, match="in use"):
+        socket.create_server(("127.0.0.1", port))
+
+    await lab.sites.berlin.start()
+    await starting
+    assert await report_luns(await node.log_in(), TIMEOUT_SECONDS) == [QUORUM_LUN]

@@ -51,7 +51,7 @@ async def upgrade_in_turn(cluster: QuorumCluster, owner: Node, standby: Node) ->
 
         await node.run("pairvol pair wait shop in-sync")
         printed = await node.run(f"pairvol host add iqn.1993-08.org.debian:{node.name}")
-        (shim_command,) = re.findall(r"^pairvol shim --systemd(?:.*\\\n)*.*", printed, re.MULTILINE)
+        (shim_command,) = re.findall(r"^echo ps1(?:.*\\\n)*.*", printed, re.MULTILINE)
         await node.run(shim_command)
         await node.run(f"crm_attribute --node {node.name} --name standby --update off")
 

@@ -94,14 +94,14 @@ async def owner(require_root: None, tmp_path_factory: pytest.TempPathFactory) ->
             wwids.append(PLACEHOLDERS["WWID"].findall(added)[0])
 
         setup = make_setup_script(await sites.cli(0, "host", "add", NODE, "--near=berlin", "--group=shop"))
-        (token,) = re.findall(r"^pairvol shim --systemd (\S+)", setup, re.MULTILINE)
+        (token,) = re.findall(r"^echo (ps1\w+)", setup, re.MULTILINE)
         shim = Shim(directory, token, "--listen", SHIM, name="shim", wrapper=sites.arrays["berlin"].inside())
         await sites.cleanup.enter_async_context(running(shim))
 
         host = await sites.boot_host(1, "node1", files)
         await host.start(NODE)
         node = Owner(sites, host, wwids)
-        await node.run(setup.replace(f"pairvol shim --systemd {token}", "").replace("127.0.0.1:3261", SHIM))
+        await node.run(setup.replace(f"echo {token} | pairvol shim --systemd -", "").replace("127.0.0.1:3261", SHIM))
         await node.start()
         yield node
     finally:

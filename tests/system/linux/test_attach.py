@@ -58,7 +58,7 @@ async def list_portals(node: Node, mode: str = "session") -> list[str]:
 
 async def run_twice(node: Node, printed: str, first: str = "") -> None:
     """Run the host's commands in the output of a command twice, under ``set -e`` and after ``first``."""
-    commands = re.findall(r"(?m)^ *(?:iscsiadm|multipathd?|systemctl|pairvol shim|for) .*", printed)
+    commands = re.findall(r"(?m)^ *(?:iscsiadm|multipathd?|systemctl|echo|for) .*", printed)
     assert commands, printed
     await node.run("\n".join(["set -x", first, *commands, *commands]))
 

@@ -459,13 +459,11 @@ async def test_shim_waits_for_the_array_and_relays_with_chap(machine: Machine, p
     settings = [
         *(line.replace("--chap-user shim", "--chap-user host") for line in documented),
         f"Environment=LISTEN=127.0.0.1:{shim_port} ARRAY=127.0.0.1:{port}",
-        "RestartSec=0",  # reaches the default start limit quickly
     ]
     add_drop_in(machine, SHIM, "\n".join(["[Service]", *settings]))
-    machine.run(f"systemctl start --no-block {SHIM}")
-    await wait_until(lambda: int(machine.show(SHIM, "NRestarts")) > 5, within=TIMEOUT_SECONDS)
+    machine.run(f"systemctl start {SHIM}")  # does not wait for the array, which would delay the boot
     machine.run(f"systemctl start {ARRAY}")
-    await wait_until(lambda: machine.show(SHIM, "ActiveState") == "active", within=TIMEOUT_SECONDS)
+    assert machine.show(SHIM, "NRestarts") == "0"
     await assert_data(shim_port, CHAP, write=True)
     await assert_data(port, CHAP)
 
@@ -477,9 +475,10 @@ async def test_printed_shim_command_starts_the_service_and_only_a_valid_new_toke
 
         async def read_setup(host_command: str) -> tuple[str, ChapCredentials]:
             output = await lab.run(host_command)
-            (command,) = re.findall(r"^pairvol shim .*", output, re.MULTILINE)
+            (command,) = re.findall(r"^echo .* pairvol shim .*", output, re.MULTILINE)
             (secret,) = re.findall(r"CHAP secret: (\S+)", output)
-            return f"sudo {command} --listen 127.0.0.1:{port}", ChapCredentials(HOST, Secret(secret.encode()))
+            command = command.replace("| pairvol", "| sudo pairvol")
+            return f"{command} --listen 127.0.0.1:{port}", ChapCredentials(HOST, Secret(secret.encode()))
 
         first, _ = await read_setup(f"host add {HOST} --volume quorum --near paris")
         machine.run(first, user=USER)

@@ -5,10 +5,11 @@ cd "$PAIRVOL_ROOT"
 export PYTHONDONTWRITEBYTECODE=1
 python=$PAIRVOL_VENV/bin/python
 
-# Emulate `pairvol shim --systemd TOKEN`: the unit restarts the shim whenever it ends.
+# Emulate `pairvol shim --systemd -`: the unit restarts the shim whenever it ends.
 pairvol() {
+    read -r token
     while true; do
-        "$python" -m target shim "$3" >/dev/null 2>>/share/shim.log &
+        "$python" -m target shim "$token" >/dev/null 2>>/share/shim.log &
         echo $! >/run/shim.pid
         wait $! || true
     done &
