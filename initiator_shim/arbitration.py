@@ -17,6 +17,7 @@ from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut, encode_claim
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from storage_model.shell import format_command
 
 WITHDRAW_TIMEOUT_SECONDS = 1.0
 
@@ -198,7 +199,7 @@ def _refusal_hint(refused: PairCommandFailed, status: PairStatus) -> str:
     if refused.refusal is not Refusal.MIRRORING and not (is_standalone and status.owner):
         return ""
     if status.owner is None:
-        return f"; to arm the disk, run pairvol pair split {status.selector}"
+        return format_command("; to arm the disk, run pairvol pair split {:option}", status.selector)
     return f"; to challenge that host, reset the LUN and repeat the RESERVE after {QUORUM_DEFENCE_SECONDS:g} s"
 
 

@@ -30,6 +30,7 @@ from storage_model.process.service import sd_notify
 from storage_model.process.standard_streams import print_checked
 from storage_model.process.tcp import log_accept_failures
 from storage_model.protocol.pair_status import StatusFlag
+from storage_model.shell import format_command
 from storage_model.standards.iscsi_codes import LoginStatus
 
 _STATUS_TIMEOUT_SECONDS = 10.0
@@ -156,9 +157,10 @@ async def _check_volumes(config: ShimConfig, controls: Collection[ControlSession
             return
 
     if config.token is not None:
+        command = format_command("pairvol host add {} --volume NAME", config.token.host)
         raise UserError(
             f"host {config.token.host} has no quorum disk, so it needs no shim",
-            fix=f"give it one with pairvol host add {config.token.host} --volume NAME, or log in to the array directly",
+            fix=f"give it one with {command}, or log in to the array directly",
         )
     if not units:
         raise UserError(
@@ -186,7 +188,7 @@ async def _check_token(config: ShimConfig, token: ShimToken, control: ControlSes
     if report.is_read_only:
         raise UserError(
             f"host {token.host} is read-only, so it cannot win the quorum disk and needs no shim",
-            fix=f"run pairvol host set {token.host} --no-read-only, or log in to the array directly",
+            fix=format_command("run pairvol host set {} --no-read-only, or log in to the array directly", token.host),
         )
 
     # The sites can share a target name, so the login does not show which one this is.
@@ -232,7 +234,7 @@ def _explain_failure(config: ShimConfig, error: SessionError) -> UserError:
     if is_other_target and config.array != token.array:
         return _explain_other_array(config, token)
 
-    renewal = f"pairvol host add {token.host} at an array prints the current token"
+    renewal = format_command("pairvol host add {} at an array prints the current token", token.host)
     if isinstance(error, LoginRefused):
         return UserError(f"the array at {config.array} refused the token: {error.reason}", fix=renewal)
     return UserError(f"the array of this token: {error}", fix=f"check that it is running; {renewal}")

@@ -6,6 +6,7 @@ from enum import Enum
 from storage_model.errors import UserError
 from storage_model.formats import Message, Stored, Unsigned, required
 from storage_model.pair.extents import Extents
+from storage_model.shell import format_command
 
 MAX_SNAPSHOTS = 64
 """The limit for the snapshots that operators take of one volume."""
@@ -33,8 +34,8 @@ class SnapshotExported(UserError):
     """A command is refused while the snapshot is exported. The fix ends with a command, which can take ``--site``."""
 
     def __init__(self, problem: str, scope: str, name: str, site: str | None = None) -> None:
-        option = f" --site {site}" if site else ""
-        super().__init__(problem, fix=f"first run pairvol snapshot unexport {scope} {name}{option}")
+        option = format_command(" --site {}", site) if site else ""
+        super().__init__(problem, fix=format_command("first run pairvol snapshot unexport {} {}", scope, name) + option)
 
 
 class SnapshotKind(Enum):

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from initiator_shim.resource_agent.ownership import DataVolume, DiskError, DiskReserved, NoSession
+from storage_model.shell import format_command
 from storage_model.standards.scsi_sense_codes import SenseKey, format_sense
 from storage_model.standards.scsi_task import ScsiStatus
 
@@ -129,9 +130,10 @@ def find_disk(portal: str, lun: str, by_path: Path = Path("/dev/disk/by-path")) 
     if not paths:
         raise NoSession(f"this node has no LUN {lun} at {portal}")
     if len(paths) > 1:
+        command = format_command("iscsiadm -m node -T TARGET -p {} --logout", portal)
         raise DiskError(
-            f"this node is logged in to several targets at {portal}; remove the old one with"
-            f" iscsiadm -m node -T TARGET -p {portal} --logout, and again with -o delete"
+            f"this node is logged in to several targets at {portal}; remove the old one with {command}, and again"
+            " with -o delete"
         )
     return LinuxDisk(paths[0])
 

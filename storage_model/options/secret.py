@@ -3,12 +3,12 @@
 import base64
 import hmac
 import re
-import shlex
 import struct
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from storage_model.errors import UserError
+from storage_model.shell import format_command
 
 MIN_SECRET_BYTES = 12
 """96 bits. A shorter CHAP secret is too weak without IPsec (RFC 7143 §9.2.1)."""
@@ -106,7 +106,7 @@ def check_secret_file(
     if not regular:
         raise UserError(f"{where}: {path} is not a regular file", fix="name a file that contains only the secret")
     if permissions & 0o007 or (permissions >> 3) & _group_class_permissions(acl, trusted_uids):
-        raise UserError(f"{where}: {path} is accessible to other users", fix=f"chmod 600 {shlex.quote(path)}")
+        raise UserError(f"{where}: {path} is accessible to other users", fix=format_command("chmod 600 {}", path))
 
 
 def _group_class_permissions(acl: bytes, trusted_uids: Collection[int]) -> int:

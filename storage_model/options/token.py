@@ -16,6 +16,7 @@ from typing import ClassVar, Self
 from storage_model.errors import UserError
 from storage_model.formats import decode_json, encode_json
 from storage_model.options.address import Address
+from storage_model.shell import format_command
 
 LIFETIME_SECONDS = 24 * 3600
 SECRET_BYTES = 12
@@ -198,9 +199,10 @@ def renewal_hint(issuer: str, peer: str) -> str:
     """Return the instruction for getting a new token. ``peer`` is the issuer's second site, or "" if it has none."""
     if not peer:
         return f"for a new token, run at {issuer}: pairvol site token"
+    command = format_command("pairvol site replace {}", peer)
     return (
-        f"{issuer} already has its second site, {peer}, and cannot have a third; run pairvol serve at {peer};"
-        f" only if {peer} is lost, get a new token at {issuer} with pairvol site replace {peer}"
+        f"{issuer} already has its second site, {peer}, and cannot have a third; run pairvol serve at {peer}; only"
+        f" if {peer} is lost, get a new token at {issuer} with {command}"
     )
 
 

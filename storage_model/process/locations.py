@@ -1,12 +1,12 @@
 """The default state directory, and the names in a state directory that the array and the CLI share. [IO]"""
 
 import os
-import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 from storage_model.errors import fix_for_file
+from storage_model.shell import format_command
 
 ADMIN_SOCKET = "admin.sock"
 """The Unix socket on which the array serves the HTTP API to local administrators."""
@@ -47,7 +47,9 @@ def is_confined() -> bool:
 
 def suggest_grant(path: str | Path, *, is_read_only: bool) -> str:
     """Return the fix for a path that the array's service cannot reach."""
-    return f"run sudo pairvol path grant {'--read-only ' if is_read_only else ''}{shlex.quote(os.path.abspath(path))}"
+    if is_read_only:
+        return format_command("run sudo pairvol path grant --read-only {}", os.path.abspath(path))
+    return format_command("run sudo pairvol path grant {}", os.path.abspath(path))
 
 
 def fix_for_path(error: OSError, path: str | Path, *, is_read_only: bool = True) -> str:

@@ -18,6 +18,7 @@ from storage_model.options.secret import (
 )
 from storage_model.process.locations import SYSTEM_STATE_DIR, fix_for_path
 from storage_model.process.pod_group import has_pod_group
+from storage_model.shell import format_command
 
 _MAX_PRIVATE_KEY_BYTES = 64 << 10
 
@@ -33,7 +34,7 @@ def read_secret(source: SecretSource, what: str = "CHAP secret", minimum: int = 
     else:
         raise UserError(
             f"{source.key_label}: environment variable {source.variable} is not set",
-            fix=f"export {source.variable} with the secret as its value",
+            fix=format_command("export {} with the secret as its value", source.variable),
         )
     return make_secret(value, source.location, what, minimum)
 

@@ -290,14 +290,14 @@ class PairStatus:
         return (self.site or self.serial) if side == self.own_side else (self.peer_site or self.peer_serial)
 
     @property
-    def selector(self) -> str:
+    def selector(self) -> tuple[str, ...]:
         """The arguments of ``pairvol pair`` that select this pair, and not a group that is named after it."""
-        return f"{self.pair_name} --single" if self.is_name_shared else self.pair_name
+        return (self.pair_name, "--single") if self.is_name_shared else (self.pair_name,)
 
     @property
-    def cci_selector(self) -> str:
+    def cci_selector(self) -> tuple[str, ...]:
         """Like :attr:`selector`, for ``pairvol cci``."""
-        return f"-d {self.pair_name}" if self.is_name_shared else self.pair_name
+        return ("-d", self.pair_name) if self.is_name_shared else (self.pair_name,)
 
     @property
     def has_auto_failover(self) -> bool:

@@ -1,11 +1,11 @@
 """Advised commands. Each is a request with the losses that it accepts, and becomes a command line only for printing."""
 
-import shlex
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Self
 
 from storage_model.formats import Message
+from storage_model.shell import format_command
 from target.api.plan import Loss, LossKind, format_accept
 
 RESYNC = "pair resync"
@@ -66,11 +66,10 @@ class Advice(Message, frozen=True):
         return replace(self, accepted=tuple(dict.fromkeys((*self.accepted, *added))))
 
     def format(self) -> str:
-        words = ["pairvol", self.command, *map(shlex.quote, self.operands)]
+        words = [format_command("pairvol {:option}", self.command.split())]
+        words += (format_command("{}", operand) for operand in self.operands)
         for option in self.options:
-            words.append(f"--{option.name}")
-            if option.value:
-                words.append(shlex.quote(option.value))
+            words.append(format_command("--{} {}" if option.value else "--{}", option.name, option.value))
         words += (format_accept(loss.kind, loss.object) for loss in self.accepted)
         return " ".join(words)
 
@@ -109,5 +108,5 @@ def format_chain(requests: Iterable[Advice], advice_id: str = "") -> str:
     """
     commands = [request.format() for request in requests]
     if advice_id:
-        commands[0] += f" --advice {advice_id}"
+        commands[0] += format_command(" --advice {}", advice_id)
     return " && ".join(commands)

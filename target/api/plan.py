@@ -1,6 +1,5 @@
 """The effects of a command, which it computes before it changes anything."""
 
-import shlex
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 from enum import Enum
@@ -8,6 +7,7 @@ from enum import Enum
 from storage_model.errors import ErrorCode, NotConfirmed, UserError
 from storage_model.formats import Message, Unsigned, required
 from storage_model.options.sizes import format_bytes
+from storage_model.shell import format_command, join_lines
 
 
 class LossKind(Enum):
@@ -38,7 +38,7 @@ class Loss(Message, frozen=True):
 
 def format_accept(kind: LossKind, name: str) -> str:
     """Return the option that confirms a loss of the object ``name``: ``--accept redundancy:db``."""
-    return f"--accept {shlex.quote(f'{kind.value}:{name}')}"
+    return format_command("--accept {}", f"{kind.value}:{name}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +128,7 @@ class Plan(Message, frozen=True):
         lines += [f"needs {need.format_size()} for {need.path} at {need.site}" for need in self.space]
         lines += [f"LOSS: {loss.text}" for loss in self.losses]
         lines += self.host_steps
-        return "\n".join(lines) or "nothing to do"
+        return join_lines(lines) or "nothing to do"
 
     def format(self, options: str = "") -> str:
         """Return the output of ``--dry-run``. ``options`` are the confirmations that the command line lacks."""

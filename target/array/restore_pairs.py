@@ -17,6 +17,7 @@ from storage_model.pair.replica_state import DataState
 from storage_model.pair.request import PairRequest, needs_new_wwid_without
 from storage_model.pair.resync_image import was_suspended_with
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
+from storage_model.shell import format_command
 from storage_model.volume import VolumeError
 from target.replication.control.control import PairControl
 from target.replication.data_path.host_access import AccessCase, classify_access
@@ -262,23 +263,26 @@ def _check_usable(replica: Replica, *, can_swap: bool) -> None:
     if replica.role is PairRole.S_VOL:
         is_armed_in_sync = quorum_state.is_armed(replica) and divergence.can_verify(replica)
         if replica.state is not PairState.PAIR and not is_armed_in_sync:
+            command = format_command("pairvol pair takeover {}", name)
             raise UserError(
                 f"pair {name} is suspended, and this site has its secondary",
-                fix=f"first resync it (see pairvol health) or, if {peer} is lost, run pairvol pair takeover {name}",
+                fix=f"first resync it (see pairvol health) or, if {peer} is lost, run {command}",
             )
         if not can_swap:
             raise UserError(
-                f"this site has the secondary of pair {name}", fix=f"first run pairvol pair swap {name} here"
+                f"this site has the secondary of pair {name}",
+                fix=format_command("first run pairvol pair swap {} here", name),
             )
     elif replica.record.is_s_vol_writable:
         raise UserError(
             f"pair {name} has a writable secondary, whose changes would be lost",
-            fix=f"first run pairvol pair resync {name}",
+            fix=format_command("first run pairvol pair resync {}", name),
         )
     elif case is AccessCase.P_VOL_FENCE_LEVEL:
+        command = format_command("pairvol pair takeover {}", name)
         raise UserError(
             f"pair {name} is suspended, and its fence level blocks writes",
-            fix=f"first resync it or, if {peer} is lost, run pairvol pair takeover {name}",
+            fix=f"first resync it or, if {peer} is lost, run {command}",
         )
     elif case not in (AccessCase.P_VOL, AccessCase.SMPL) or replica.current.data is not DataState.UP_TO_DATE:
         raise UserError(

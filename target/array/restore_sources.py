@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from storage_model.errors import UserError
+from storage_model.shell import format_command
 from storage_model.snapshot import PointRestore, SnapshotRecord, SnapshotState
 from target.api.advice import Advice, advise
 from target.array.volumes import ServedVolumes
@@ -121,7 +122,6 @@ class SnapshotSource(RestoreSource):
 
     def check(self) -> None:
         first = self.records[0]
-        names = f"{first.scope} {first.name}"
         if first.kind.is_temporary:
             raise UserError(
                 f"{first.name} is a resync image, which only pairvol pair takeover restores",
@@ -130,10 +130,11 @@ class SnapshotSource(RestoreSource):
 
         for record in self.records:
             if record.state is SnapshotState.INVALID:
-                release = f"to release the half-restored volumes, run pairvol snapshot delete {names}"
+                purpose = "release the half-restored volumes" if record.is_restore_failed else "remove it"
+                command = format_command("pairvol snapshot delete {} {}", first.scope, first.name)
                 raise UserError(
                     f"snapshot {record.name} of volume {record.volume} is invalid: {record.problem}",
-                    fix=release if record.is_restore_failed else f"to remove it, run pairvol snapshot delete {names}",
+                    fix=f"to {purpose}, run {command}",
                 )
 
     async def begin(self, mark_changes: Callable[[ListChanges], Awaitable[None]], wwids: Mapping[str, str]) -> None:

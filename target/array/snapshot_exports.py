@@ -15,6 +15,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
 from storage_model.errors import UserError
+from storage_model.shell import format_command
 from storage_model.snapshot import SnapshotExport, SnapshotRecord
 from storage_model.volume import Buffer, Extent, MediumFailure, Volume
 from target.configuration.volumes import VolumeConfig
@@ -241,9 +242,10 @@ class SnapshotExports:
         exported = self.list_luns()
         for volume in volumes:
             if (record := exported.get(volume.lun)) and self.is_served(record):
+                command = format_command("pairvol snapshot unexport {} {}", record.scope, record.name)
                 raise UserError(
                     f"volume {volume.name}: LUN {volume.lun} belongs to an exported snapshot",
-                    fix=f"choose another LUN, or run pairvol snapshot unexport {record.scope} {record.name}",
+                    fix=f"choose another LUN, or run {command}",
                 )
 
     def update(self) -> None:

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from storage_model.errors import UnknownName, UserError, did_you_mean, suggest_name
+from storage_model.shell import format_command
 from storage_model.snapshot import RESYNC_IMAGE_NAME, TRANSFER_NAME, SnapshotKind, SnapshotRecord
 from target.array.array import Array
 from target.configuration.volumes import check_snapshot_name
@@ -47,7 +48,7 @@ def find_snapshot(array: Array, name: str, snapshot: str, *, may_be_deleted: boo
     records = [each for each in records if not each.state.is_deleted] or (records if may_be_deleted else [])
     records = [each for each in records if each.scope == name] or records
     if not records:
-        listing = f"; see pairvol snapshot list {name}"
+        listing = format_command("; see pairvol snapshot list {}", name)
         if array.peer is not None:
             listing += f", and if it is at {array.config.peer_site_name}, run the command there"
         hint = did_you_mean(snapshot, {each.name for each in known} - {snapshot}) or listing

@@ -11,6 +11,7 @@ from typing import Self
 
 from storage_model.errors import UserError
 from storage_model.process.locations import default_state_dir, is_witness_dir
+from storage_model.shell import format_command
 from target.configuration.config import ArrayConfig, assign_default_files, check_iqn, parse_toml, read_document
 from target.configuration.derivation import Sources, derive_config, keep_closed
 from target.configuration.lun_history import LunRecord, assign_numbers
@@ -139,7 +140,10 @@ class ConfigSource:
 
 def _explain_blank_array(state_dir: str) -> UserError:
     if is_witness_dir(Path(state_dir)):
-        return UserError(f"{state_dir} belongs to a witness", fix=f"start it with pairvol witness serve -a {state_dir}")
+        return UserError(
+            f"{state_dir} belongs to a witness",
+            fix=format_command("start it with pairvol witness serve -a {}", state_dir),
+        )
     return UserError(
         f"nothing to serve: give --volume SIZE or --config FILE, or set up {state_dir} with pairvol init or"
         " pairvol join (see --help)"

@@ -7,6 +7,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from storage_model.options.sizes import format_bytes
+from storage_model.shell import format_command, join_lines
 from target.api.commands.schedule import ScheduleResult
 from target.api.health_report import suggest_backup_repair
 from target.api.prompt import read_token
@@ -158,7 +159,8 @@ def _format_schedule(result: ScheduleResult) -> str:
     if (status := result.schedule) is None:
         return add_notes(result, f"the backups of {result.name} have ended; the vault keeps the recovery points")
     text = f"{result.name} is backed up to {status.vault} {format_timing(status.every_seconds, status.at_seconds)}"
-    return add_notes(result, f"{text}; pairvol backup list {result.name} shows the progress")
+    command = format_command("pairvol backup list {}", result.name)
+    return add_notes(result, f"{text}; {command} shows the progress")
 
 
 def _format_point(point: RecoveryPoint) -> str:
@@ -234,14 +236,14 @@ def _format_volumes(result: BackupRestoreResult) -> str:
 
 def _format_added(result: BackupRestoreResult, point: str) -> str:
     """Describe the new volumes with the data of ``point``, and the commands that put them into service."""
-    options = " ".join(f"--volume {each.name}" for each in result.added)
+    options = " ".join(format_command("--volume {}", each.name) for each in result.added)
     lines = [f"{point} {'is promoted, and served' if result.is_promotion else 'restored'} as local volumes:"]
     for volume in result.added:
         lines.append(f"  volume {volume.name}: LUN {volume.lun}, WWID {volume.wwid}")
         lines += [f"    {url}" for site in volume.sites for url in site.urls]
     lines += [
         *(f"note: {each}" for each in result.notes),
-        f"Give them to a host with: pairvol host add HOST {options}",
+        "Give them to a host with: pairvol host add HOST " + options,
         "If you keep them, replicate them with:",
     ]
 
@@ -251,7 +253,7 @@ def _format_added(result: BackupRestoreResult, point: str) -> str:
     lines += [f"  {each}" for each in result.replicate_commands]
     if result.needs_backup:
         lines.append("Health warns while they have no backup. Add one with: pairvol backup add NAME TOKEN")
-    return "\n".join(lines)
+    return join_lines(lines)
 
 
 def _format_verified(result: BackupVerifyResult) -> str:
@@ -262,7 +264,7 @@ def _format_verified(result: BackupVerifyResult) -> str:
     for point in (each for each in newest.values() if each.damaged):  # the source has no data that only older ones have
         fix = suggest_backup_repair(point.name, point.site)
         lines.append(f"{fix.condition}: {fix.command}")
-    return "\n".join(lines)
+    return join_lines(lines)
 
 
 def _format_deleted(result: DeleteResult) -> str:
@@ -275,10 +277,13 @@ def _format_vault(result: VaultResult) -> str:
         quota = f" of {format_bytes(each.quota_bytes)}" if each.quota_bytes else ""
         lines.append(f"  source {each.name}: {format_bytes(each.used_bytes)}{quota}{'; revoked' * each.is_revoked}")
     if result.token:
-        lines += [f"At source {result.source}, run this for each group:", f"  pairvol backup add NAME {result.token}"]
+        lines += [
+            f"At source {result.source}, run this for each group:",
+            format_command("  pairvol backup add NAME {}", result.token),
+        ]
     else:
-        lines.append(f"For a new token, run: pairvol backup vault --source {result.source} --rotate")
-    return "\n".join(lines)
+        lines.append(format_command("For a new token, run: pairvol backup vault --source {} --rotate", result.source))
+    return join_lines(lines)
 
 
 COMMANDS = [

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.options.token import VaultToken
+from storage_model.shell import format_command
 from target.backup.data_path.transport import VaultClient
 from target.backup.model.protocol import VaultAccess
 from target.backup.service import get_backups
@@ -69,9 +70,10 @@ def connect(context: Context, name: str | None, token: str | None) -> list[Abstr
     vaults += [VaultClient(VaultToken.decode(token), site) for token, site in sites.items()]
 
     if name is not None and not vaults:
+        command = format_command("pairvol backup add {} TOKEN", name)
         raise UserError(
             f"there is no backup of {name}",
-            fix=f"add one with pairvol backup add {name} TOKEN, or name the vault of an earlier one with --vault TOKEN",
+            fix=f"add one with {command}, or name the vault of an earlier one with --vault TOKEN",
         )
     return vaults
 

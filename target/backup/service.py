@@ -5,6 +5,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 
 from storage_model.options.address import Address
+from storage_model.shell import format_command
+from target.api.advice import advise
 from target.api.commands.credentials import Credential, CredentialKind
 from target.api.progress import Progress
 from target.api.schedule_status import NewerPoint, ScheduleStatus
@@ -121,7 +123,11 @@ class BackupService(Backups):
                 progress = Progress(
                     f"backing up {name}", status.done_bytes, status.total_bytes, status.bytes_per_second
                 )
-                yield Work(f"backup {name}", progress, f"to end its schedule, run pairvol backup remove {name}")
+                yield Work(
+                    f"backup {name}",
+                    progress,
+                    format_command("to end its schedule, run pairvol backup remove {}", name),
+                )
 
         if self.vault_service is not None:
             for name, copier in self.vault_service.scrubber.running.items():
@@ -134,13 +140,13 @@ class BackupService(Backups):
             address = str(settings.address)
             admitted = [name for name, source in settings.sources.items() if source.secret]
             for name in admitted:
-                command = "pairvol backup vault" + ("" if name == FIRST_SOURCE else f" --source {name}")
+                command = advise("backup vault", source="" if name == FIRST_SOURCE else name).format()
                 detail = f"token that adds and reads the recovery points of source {name}"
                 yield Credential(CredentialKind.VAULT, address, detail, f"{command} --rotate", f"{command} --revoke")
 
         for name, backup in self._catalog.version.catalog.backups.items():
-            rotate = f"pairvol backup add {name} TOKEN"
-            revoke = f"pairvol backup remove {name}"
+            rotate = format_command("pairvol backup add {} TOKEN", name)
+            revoke = format_command("pairvol backup remove {}", name)
             yield Credential(CredentialKind.BACKUP, name, f"token of vault {backup.vault}", rotate, revoke)
 
     @property

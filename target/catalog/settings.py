@@ -12,6 +12,7 @@ from msgspec.structs import force_setattr
 from storage_model.formats import FrozenStruct, Stored, Unsigned
 from storage_model.pair.record import PairSettings
 from storage_model.pair.states import FenceLevel
+from storage_model.shell import format_command
 from target.catalog.tuning import NO_TUNING, Tuning
 
 
@@ -106,6 +107,7 @@ class VolumeSettings(CommonSettings, Stored, frozen=True):
 
     def format_set_command(self, name: str) -> str:
         """Return the command line that replicates the local volume ``name`` with these settings."""
+        command = format_command("pairvol volume set {} {:option} --group {}", name, self.mode.option, self.group)
         fence = f" {self.fence.option}" if self.mode is Mode.ACTIVE_PASSIVE else ""
         reads = " --reads lease" if self.reads is ReadMode.LEASE and self.needs_arbiter else ""
-        return f"pairvol volume set {name} {self.mode.option} --group {self.group}{fence}{reads}"
+        return command + fence + reads

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from storage_model.pair.extents import Extents
+from storage_model.shell import format_command
 from storage_model.volume import MediumFailure, VolumeError
 from target.ceph.connection import REQUIRED_SETTINGS, CephConnection, ImageName, ImageUnusable, name_record_object
 from target.ceph.record import GatewayHeartbeat, GatewayRecord
@@ -124,15 +125,14 @@ class RbdImage(CephConnection):
         setting.
         """
         if not self._image.features() & self._rbd.RBD_FEATURE_EXCLUSIVE_LOCK:
-            raise ImageUnusable(
-                f"{self.name}: exclusive-lock is off; run rbd feature enable {self.name.spec} exclusive-lock"
-            )
+            command = format_command("rbd feature enable {} exclusive-lock", self.name.spec)
+            raise ImageUnusable(f"{self.name}: exclusive-lock is off; run {command}")
 
         for setting in self._image.config_list():
             key = setting["name"]
             value = setting["value"]
             if REQUIRED_SETTINGS.get(key, value) != value:
-                fix = f"rbd config image set {self.name.spec} {key} {REQUIRED_SETTINGS[key]}"
+                fix = format_command("rbd config image set {} {} {}", self.name.spec, key, REQUIRED_SETTINGS[key])
                 raise ImageUnusable(f"{self.name}: {key} = {value} is unsafe; run {fix}")
 
     def _call(
@@ -276,7 +276,8 @@ class RbdImage(CephConnection):
             with suppress(self._rbd.ImageNotFound):
                 self._image.remove_snap(name)
 
-        protected = f"snapshot {name} is protected; run rbd snap unprotect {self.name.spec}@{name}"
+        command = format_command("rbd snap unprotect {}@{}", self.name.spec, name)
+        protected = f"snapshot {name} is protected; run {command}"
         return self._call(self._monitor_threads, remove, {errno.EBUSY: protected})
 
     async def list_snapshots(self) -> list[str]:

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from storage_model.errors import UserError
+from storage_model.shell import format_command
 from storage_model.volume import VolumeError
 from target.ceph.connection import CephConnection, name_record_object
 from target.ceph.rbd_snapshots import NAME_PREFIX
@@ -26,7 +27,7 @@ class RbdPool(CephConnection):
         with self._connected():
             if (namespace := self._pool.nspace) and not self._rbd.RBD().namespace_exists(self._pool, namespace):
                 place = self.name.spec.removesuffix("/")
-                raise UserError(f"{self.name} does not exist", fix=f"run rbd namespace create {place}")
+                raise UserError(f"{self.name} does not exist", fix=format_command("run rbd namespace create {}", place))
             self._rbd.RBD().list(self._pool)
 
     def has_image(self) -> bool:

@@ -18,6 +18,7 @@ from typing import TypeVar
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.pair.extents import merge_extents
+from storage_model.shell import format_command
 from storage_model.snapshot import RESYNC_IMAGE_NAME, SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import Buffer, Extent, InStandby, InTransition, MediumFailure, VolumeError, Writes
 from target.ceph.connection import ImageUnusable
@@ -128,7 +129,7 @@ class RbdSnapshots:
 
     async def prepare(self, record: SnapshotRecord) -> None:
         """Before writes are paused, raise UserError or VolumeError unless Ceph can create the snapshot promptly."""
-        instead = f"rbd snap create {self._spec}@{record.name}"
+        instead = format_command("rbd snap create {}@{}", self._spec, record.name)
         if not self._has_durable_catalog:
             raise UserError(
                 f"volume {record.volume}: its snapshots need --state-dir", fix=f"add that, or run {instead}"
@@ -136,7 +137,7 @@ class RbdSnapshots:
         if not self._is_complete():
             raise UserError(
                 f"volume {record.volume}: its image does not have all data of its recovery point yet",
-                fix=f"first run pairvol volume flatten {record.volume}",
+                fix=format_command("first run pairvol volume flatten {}", record.volume),
             )
         if self._volume.is_shared and not self._volume.is_open:
             raise UserError(
@@ -201,9 +202,8 @@ class RbdSnapshots:
                 async with self._removal_lock:  # each takes a second, and a switchover waits for all that have begun
                     await self._volume.call_with_lock(lambda image: image.remove_snapshot(name))
             except InStandby:
-                raise InStandby(
-                    f"{self._volume.name}: this is not its active gateway; run rbd snap rm {self._spec}@{name}"
-                ) from None
+                command = format_command("rbd snap rm {}@{}", self._spec, name)
+                raise InStandby(f"{self._volume.name}: this is not its active gateway; run {command}") from None
             finally:
                 del self._removals[name]
 
@@ -230,8 +230,10 @@ class RbdSnapshots:
                 await self._remove_by_name(name)
             else:
                 log.warning(
-                    "%s: snapshot %s was not made by pairvol, and keeps its data; to erase it, run rbd snap rm %s@%s",
-                    *(self._volume.name, name, self._spec, name),
+                    "%s: snapshot %s was not made by pairvol, and keeps its data; to erase it, run %s",
+                    self._volume.name,
+                    name,
+                    format_command("rbd snap rm {}@{}", self._spec, name),
                 )
 
     async def read(self, number: int, offset_bytes: int, length_bytes: int) -> Buffer:
@@ -272,10 +274,11 @@ class RbdSnapshots:
     async def check_restore(self, number: int) -> None:
         record = self._require(number)
         if self._volume.is_shared:  # another gateway would serve a half-restored image after a crash
-            resize = f", then rbd resize --size {self._volume.size_bytes}B {self._spec}"
+            resize = format_command(", then rbd resize --size {}B {}", self._volume.size_bytes, self._spec)
+            command = format_command("rbd snap rollback {}@{}", self._spec, self._get_name(number))
             raise UserError(
                 f"volume {record.volume}: this RBD image may have other gateways, so one cannot restore it; stop"
-                f" all its gateways, and run rbd snap rollback {self._spec}@{self._get_name(number)}"
+                f" all its gateways, and run {command}"
                 + (resize if record.size_bytes < self._volume.size_bytes else "")
             )
         await self.read(number, 0, self._volume.block_length)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.process.locations import SYSTEM_USER
+from storage_model.shell import format_command
 
 UNITS = Path(__file__).with_name("units")
 INSTALLED_UNITS = Path("/usr/local/lib/systemd/system")
@@ -77,7 +78,7 @@ class SystemService:
             log = _run("journalctl", "--boot", "--lines=1", "--output=cat", f"--identifier={self.name}")
             raise UserError(
                 f"{unit} did not start: {log.removeprefix('pairvol: ')}",
-                fix=f"correct that, and repeat this command; the log is in journalctl -u {self.name}",
+                fix=format_command("correct that, and repeat this command; the log is in journalctl -u {}", self.name),
             ) from None
 
 

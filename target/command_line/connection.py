@@ -4,7 +4,6 @@ import argparse
 import math
 import os
 import re
-import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -21,6 +20,7 @@ from storage_model.process.locations import (
     has_site_record,
     is_witness_dir,
 )
+from storage_model.shell import format_command
 from target.api.client import ApiClient, CannotConnect
 from target.command_line.profile import API_SCHEME, FROM_PROFILE, Endpoint, find_profile, load_profile
 
@@ -131,7 +131,7 @@ def select_endpoints(array: str, flag: str, args: argparse.Namespace, rule: Site
     if array == FROM_PROFILE:
         endpoints = load_profile(path)
         if len(endpoints) > 1 and rule is SiteRule.CHOSEN:
-            choices = " or ".join(f"-a {endpoint.site}" for endpoint in endpoints)
+            choices = " or ".join(format_command("-a {}", endpoint.site) for endpoint in endpoints)
             raise UserError(f"{args.verb} depends on the site at which it runs", fix=f"select one with {choices}")
         return endpoints if rule is SiteRule.ANY else endpoints[:1]
 
@@ -154,9 +154,9 @@ def _format_start(state_dir: str) -> str:
     config_file = ""
     with suppress(OSError):
         config_file = os.fsdecode(Path(state_dir, LOCK_FILE).read_bytes())
-    return shlex.join(
-        ["pairvol", "serve", *(["--config", config_file] if config_file else []), "--state-dir", state_dir]
-    )
+    if config_file:
+        return format_command("pairvol serve --config {} --state-dir {}", config_file, state_dir)
+    return format_command("pairvol serve --state-dir {}", state_dir)
 
 
 def explain_not_running(state_dir: str) -> UserError:

@@ -1,5 +1,6 @@
 """The help and the output that the commands for snapshots and for backups share."""
 
+from storage_model.shell import escape_controls, join_lines
 from target.api.commands.hosts import list_wwid_steps
 from target.api.commands.schedule import ScheduleResult
 from target.api.commands.snapshot import RestoreResult, SnapshotResult
@@ -10,11 +11,11 @@ KEEP_HELP = "the last N, all:AGE, and periods that keep one each, such as 24 or 
 
 
 def add_notes(result: SnapshotResult | ScheduleResult, *lines: str) -> str:
-    return "\n".join((*lines, *(f"note: {note}" for note in result.notes)))
+    return "\n".join((*lines, *(f"note: {escape_controls(note)}" for note in result.notes)))
 
 
 def format_restored_volumes(result: RestoreResult, title: str) -> str:
     lines = [title, *(f"  volume {name}: WWID {wwid}" for name, wwid in result.wwids.items())]
     lines += [f"  replication of {name}: {state}" for name, state in result.pairs.items()]
     steps = list_wwid_steps(result.old_wwids, result.wwids, result.stale_hosts)
-    return "\n".join((add_notes(result, *lines), *steps))
+    return "\n".join((add_notes(result, join_lines(lines)), *steps))

@@ -14,6 +14,7 @@ from storage_model.errors import UserError
 from storage_model.formats import Stored, required
 from storage_model.pair.record import MAX_PAIRED_BYTES
 from storage_model.pair.states import PairState
+from storage_model.shell import format_command
 from target.configuration.config import ArrayConfig, list_sections
 from target.configuration.pairs import PairConfig
 from target.configuration.schema import RecordedAs, list_keys
@@ -95,10 +96,11 @@ def find_conflicts(config: ArrayConfig, stored_pairs: Mapping[str, StoredPair]) 
 
 
 def _describe_missing_pair(source: str, name: str, stored: StoredPair) -> UserError:
+    command = format_command("pairvol cci pairsplit -S -d {}", name)
     return UserError(
         f"{source}: [[pairs]] has no {name}, but this array holds a replica of that pair in state {stored.state.name}",
         fix=f'restore the section (name = "{name}", volume = "{stored.parameters.volume_name}"). To remove the pair,'
-        f" run pairvol cci pairsplit -S -d {name} before removing the section",
+        f" run {command} before removing the section",
     )
 
 
@@ -115,11 +117,11 @@ def _find_conflict(config: ArrayConfig, pair_number: int, volume_number: int, st
         expected = getattr(original, field)
         if value != expected:
             location = key.replace("volumes", f"volumes[{volume_number}]").replace("pairs", f"pairs[{pair_number}]")
+            command = format_command("pairvol cci pairsplit -S -d {}", pair.name)
             return UserError(
                 f"{config.source}: {location} = {_format_toml(value)}, but pair {pair.name} ({stored.state.name}) was"
                 f" created with {_format_toml(expected)}",
-                fix=f"restore that value. To change it, run pairvol cci pairsplit -S -d {pair.name} first,"
-                " and create the pair again afterwards",
+                fix=f"restore that value. To change it, run {command} first, and create the pair again afterwards",
             )
     return None
 
@@ -130,7 +132,7 @@ def _format_toml(value: object) -> str:
 
 def format_move(config: ArrayConfig, volume: str) -> str:
     """Return the command line that rebuilds this array's replica of ``volume`` on a new store."""
-    return f"pairvol volume move {volume} --site {config.site or config.serial}"
+    return format_command("pairvol volume move {} --site {}", volume, config.site or config.serial)
 
 
 def check_backing_store(

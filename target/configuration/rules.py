@@ -8,6 +8,7 @@ recovery point expires because of one. The first choice of each conflict keeps a
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import LiteralString
 
 from msgspec import field
 
@@ -16,6 +17,7 @@ from storage_model.formats import Message, Unsigned
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.agreement import MAX_GROUP_PAIRS
 from storage_model.pair.record import MAX_PAIRED_BYTES
+from storage_model.shell import format_command
 from target.api.advice import Advice, advise
 from target.api.plan import LossKind
 from target.api.site_facts import Conflict, InstallationRule, SiteFacts
@@ -120,17 +122,17 @@ def _check_limit(subject: str, excess: int, text: str, alternative: str, choice:
 def _check_counts(catalog: Catalog, site: SiteInventory, groups: Groups) -> Iterator[Conflict]:
     """Yield a conflict for each table that has more entries than its limit."""
     for noun, count, limit, command in (
-        ("volumes", len(groups.members), MAX_VOLUMES, "volume remove NAME"),
-        ("access rules", len(catalog.hosts) + site.written_rule_count, MAX_ACCESS_RULES, "host remove IQN"),
-        ("tokens", len(catalog.tokens), MAX_TOKENS, "token remove NAME"),
+        ("volumes", len(groups.members), MAX_VOLUMES, "pairvol volume remove NAME"),
+        ("access rules", len(catalog.hosts) + site.written_rule_count, MAX_ACCESS_RULES, "pairvol host remove IQN"),
+        ("tokens", len(catalog.tokens), MAX_TOKENS, "pairvol token remove NAME"),
         *(
-            (f"{each.name}s", len(each.schedules), MAX_SCHEDULES, each.end.format("NAME"))
+            (f"{each.name}s", len(each.schedules), MAX_SCHEDULES, format_command(each.end, "NAME"))
             for each in _list_kinds(catalog)
         ),
     ):
         text = f"a site can have at most {limit} {noun}"
-        choice = "For each one too many", f"pairvol {command}"
-        yield from _check_limit(noun, count - limit, text, f"first run pairvol {command}", choice)
+        choice = "For each one too many", command
+        yield from _check_limit(noun, count - limit, text, f"first run {command}", choice)
 
 
 def _check_group_limits(site: SiteInventory, name: str, replicated: Sequence[Member]) -> Iterator[Conflict]:
@@ -174,7 +176,7 @@ def _suggest_removal(site: SiteInventory, member: Member) -> _Choice:
 
 def _suggest_local_removal(site_name: str, name: str) -> _Choice:
     condition = f"To remove the local {name} and its snapshots, and keep its file for volume add, run at {site_name}"
-    return condition, f"pairvol volume remove {name}"
+    return condition, format_command("pairvol volume remove {}", name)
 
 
 def _report_namesake(site: SiteInventory, replicated: Member) -> Conflict:
@@ -208,7 +210,10 @@ def _check_luns(site: SiteInventory, groups: Groups) -> Iterator[Conflict]:
                 f"LUN {member.lun} at {site.name} belongs to both an exported snapshot of {scope} and {member.volume}"
             )
             condition = f"Once its host no longer needs the export or its writes to it, run at {site.name}"
-            choices = _suggest_removal(site, member), (condition, f"pairvol snapshot unexport {scope} {snapshot}")
+            choices = (
+                _suggest_removal(site, member),
+                (condition, format_command("pairvol snapshot unexport {} {}", scope, snapshot)),
+            )
             yield Conflict(InstallationRule.LUN, member.volume, text, "choose another --lun", choices)
 
 
@@ -217,7 +222,7 @@ def _check_group(site: SiteInventory, groups: Groups, group: Group) -> Iterator[
     name = group.name
     if (namesake := groups.find_member(name)) is not None and namesake not in group.members:
         text = f"{name} is the name of a group, and of a volume outside that group at {site.name}"
-        moves = " && ".join(f"pairvol volume set {each} --group NEW_GROUP" for each in group.volumes)
+        moves = " && ".join(format_command("pairvol volume set {} --group NEW_GROUP", each) for each in group.volumes)
         choices = [(f"To rename the group, run at {site.name}", moves)]
         if namesake.mode is Mode.LOCAL:
             choices.append(_suggest_removal(site, namesake))
@@ -239,14 +244,16 @@ def _check_group(site: SiteInventory, groups: Groups, group: Group) -> Iterator[
 
 def _suggest_leaving(site: SiteInventory, member: Member) -> _Choice:
     condition = f"To take {member.volume} out of the group, run at {site.name}"
-    return condition, f"pairvol volume set {member.volume} --group NEW_GROUP"
+    return condition, format_command("pairvol volume set {} --group NEW_GROUP", member.volume)
 
 
 def _report_partly_replicated(site: SiteInventory, group: Group, mode: Mode) -> Conflict:
     local = [each for each in group.members if each.mode is Mode.LOCAL]
     names = list_names([each.volume for each in local])
     text = f"group {group.name} is only partly replicated, so a failover would leave {names} at {site.name}"
-    commands = " && ".join(f"pairvol volume set {each.volume} {mode.option}" for each in local)
+    commands = " && ".join(
+        format_command("pairvol volume set {} {:option}", each.volume, mode.option) for each in local
+    )
     replication = f"To replicate the rest, run at {site.name}", commands
     return Conflict(
         InstallationRule.PARTLY_REPLICATED, group.name, text, "", (replication, _suggest_leaving(site, local[0]))
@@ -262,16 +269,16 @@ class _Kind:
 
     name: str
     schedules: Mapping[str, Schedule]
-    end: str
+    end: LiteralString
 
     def suggest_end(self, name: str) -> _Choice:
-        return f"To end the {self.name} of {name}, which deletes nothing", f"pairvol {self.end.format(name)}"
+        return f"To end the {self.name} of {name}, which deletes nothing", format_command(self.end, name)
 
 
 def _list_kinds(catalog: Catalog) -> tuple[_Kind, _Kind]:
     return (
-        _Kind(SCHEDULE, catalog.schedules, "snapshot schedule {} --off"),
-        _Kind(BACKUP, catalog.backups, "backup remove {0} --accept redundancy:{0}"),
+        _Kind(SCHEDULE, catalog.schedules, "pairvol snapshot schedule {} --off"),
+        _Kind(BACKUP, catalog.backups, "pairvol backup remove {0} --accept redundancy:{0}"),
     )
 
 
@@ -290,7 +297,7 @@ def _check_schedules(catalog: Catalog, site: SiteInventory, groups: Groups, kind
             # The recovery points of the two names are separate, so both backups continue.
             held = (name_entry(SCHEDULE, name), name_entry(SCHEDULE, group)) if kind.name == SCHEDULE else ()
             choices = kind.suggest_end(name), kind.suggest_end(group)
-            alternative = f"first run pairvol {kind.end.format(name)}, or the same for {group}"
+            alternative = f"first run {format_command(kind.end, name)}, or the same for {group}"
             yield Conflict(
                 InstallationRule.SCHEDULE_OVERLAP, f"{kind.name} of {name}", text, alternative, choices, held
             )
@@ -311,13 +318,16 @@ def _check_hosts(catalog: Catalog) -> Iterator[Conflict]:
     for name, host in catalog.hosts.items():
         if host.chap and host.chap.secret in mutual_secrets:
             text = f"the CHAP secret of {name} cannot also be a mutual CHAP secret"  # RFC 7143 §9.2.1
-            choice = "To replace it, and then configure the host", f"pairvol host set {name} --new-secret"
+            choice = (
+                "To replace it, and then configure the host",
+                format_command("pairvol host set {} --new-secret", name),
+            )
             yield Conflict(InstallationRule.CHAP, name, text, "give the host another one", (choice,))
 
         if host.mutual and not host.chap:
             choices = (
-                ("To require CHAP, and then configure the host", f"pairvol host set {name} --chap"),
-                ("If the host needs no CHAP", f"pairvol host set {name} --no-mutual"),
+                ("To require CHAP, and then configure the host", format_command("pairvol host set {} --chap", name)),
+                ("If the host needs no CHAP", format_command("pairvol host set {} --no-mutual", name)),
             )
             yield Conflict(
                 InstallationRule.CHAP, name, f"{name} has mutual CHAP, which requires CHAP", "add --chap", choices
@@ -337,17 +347,19 @@ def _list_overridden(catalog: Catalog, groups: Groups) -> Iterator[Conflict]:
         kind, _, name = entry.partition("/")
         held: tuple[str, ...] = ()
         if kind == SCHEDULE:
-            command = f"snapshot schedule {name} "
-            command += f"--keep {catalog.schedules[name].keep}" if name in catalog.schedules else "--off"
+            command = format_command("pairvol snapshot schedule {} ", name)
+            command += (
+                format_command("--keep {}", catalog.schedules[name].keep) if name in catalog.schedules else "--off"
+            )
             held = (entry,)
         elif kind == BACKUP:
-            command = f"backup {'add' if name in catalog.backups else 'remove'} {name}"
+            command = format_command("pairvol backup {} {}", "add" if name in catalog.backups else "remove", name)
             is_replicated = any(each.pair for each in groups.select(name))
             held = () if is_replicated else (entry,)  # each site may have sent a volume of its own under that name
         elif entry == "witness":
-            command = "witness set TOKEN"
+            command = "pairvol witness set TOKEN"
         else:
-            command = f"host {'add' if entry in catalog.hosts else 'remove'} {entry}"
+            command = format_command("pairvol host {} {}", "add" if entry in catalog.hosts else "remove", entry)
 
-        choice = "To accept the present settings", f"pairvol {command}"
+        choice = "To accept the present settings", command
         yield Conflict(InstallationRule.OVERRIDDEN, f"{kind} of {name}" if name else entry, text, "", (choice,), held)

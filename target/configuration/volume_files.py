@@ -8,6 +8,7 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.process.locations import SECRETS_DIRECTORY, VAULT_DIRECTORY
+from storage_model.shell import format_command
 from target.configuration.config import ArrayConfig
 from target.configuration.options import parse_volume_option
 from target.configuration.volumes import VolumeConfig
@@ -48,10 +49,10 @@ def check_not_misplaced(config: ArrayConfig, volume: VolumeConfig) -> None:
     used = {os.path.basename(each.file) for each in config.volumes if each.file is not None}
     for candidate in _candidate_paths(config, volume.file, used):
         if os.path.isfile(candidate):
+            command = format_command("touch {}", base / volume.file)
             raise UserError(
-                f"volume {volume.name}: {base / volume.file} is missing, but {candidate} exists."
-                f" To serve the existing file, set file={os.path.abspath(candidate)}; to create an empty volume,"
-                f" run touch {base / volume.file}"
+                f"volume {volume.name}: {base / volume.file} is missing, but {candidate} exists. To serve the"
+                f" existing file, set file={os.path.abspath(candidate)}; to create an empty volume, run {command}"
             )
 
 

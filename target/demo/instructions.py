@@ -1,16 +1,16 @@
 """The instructions that ``pairvol demo --keep`` prints for the user's own commands and initiator. [IO]"""
 
-import shlex
 import shutil
 import sys
 from pathlib import Path
 
+from storage_model.shell import format_command
 from target.demo.sites import DATA, QUORUM, DemoSite, Sites
 
 
 def print_instructions(sites: Sites) -> None:
     """Print sample commands for the running sites, the logins of their hosts, and the addresses of the web UIs."""
-    berlin = _format_command(sites.berlin)
+    berlin = _format_program(sites.berlin)
     luns = ", ".join(f"{volume.lun} is {volume.name}" for volume in (QUORUM, DATA))
     transcript = sites.transcript
 
@@ -20,7 +20,7 @@ def print_instructions(sites: Sites) -> None:
     )
     transcript.print_commands(
         f"{berlin} status",
-        f"{_format_command(sites.paris)} events",
+        f"{_format_program(sites.paris)} events",
         f"{berlin} host add iqn.2026-11.org.example:mine --volume data",
     )
 
@@ -28,7 +28,7 @@ def print_instructions(sites: Sites) -> None:
     for site in sites.both:
         address, port = site.portal.address
         url = f"iscsi://{site.account.user}%{site.account.secret}@{address}:{port}/{site.portal.target_name}"
-        transcript.print_commands(f"iscsi-inq -i {site.initiator_name} {shlex.quote(f'{url}/{QUORUM.lun}')}")
+        transcript.print_commands(format_command("iscsi-inq -i {} {}", site.initiator_name, f"{url}/{QUORUM.lun}"))
     transcript.print(
         "These are libiscsi's URLs, with CHAP_USER%CHAP_SECRET before the @. The initiator name must be the one shown.",
         "",
@@ -37,7 +37,7 @@ def print_instructions(sites: Sites) -> None:
     )
 
 
-def _format_command(site: DemoSite) -> str:
+def _format_program(site: DemoSite) -> str:
     """Return ``pairvol -a DIRECTORY``, with the program's path unless the shell finds this installation by name."""
     program = Path(sys.argv[0]).resolve()
     on_path = shutil.which("pairvol")
@@ -47,4 +47,4 @@ def _format_command(site: DemoSite) -> str:
         words = ["pairvol"]
     else:
         words = [str(program)]
-    return shlex.join([*words, "-a", str(site.array.state)])
+    return format_command("{:option} -a {}", words, site.array.state)

@@ -4,6 +4,7 @@ import errno
 from collections.abc import Iterator
 
 from storage_model.options.address import Address
+from storage_model.shell import format_command
 from target.api.site_facts import UnavailableAddress
 from target.configuration.config import ArrayConfig
 from target.configuration.site_record import Setup
@@ -39,22 +40,24 @@ def _suggest_changes(
     """
     setup = config.setup
     if purpose is Purpose.API:
-        yield _IF_CHANGED, f"pairvol site set --api {_PLACEHOLDER}:{address.port}"
+        yield _IF_CHANGED, format_command("pairvol site set --api {}:{}", _PLACEHOLDER, address.port)
     elif purpose is Purpose.WEB and "listen" not in config.http.origin.given_keys:
-        yield _IF_CHANGED, f"pairvol site set --http {_PLACEHOLDER}:{address.port}"
+        yield _IF_CHANGED, format_command("pairvol site set --http {}:{}", _PLACEHOLDER, address.port)
     elif setup is None or _is_hand_written(purpose, address, setup):
         yield "After correcting it in the configuration file", "pairvol config reload"
     elif setup.listen_host:
         # Behind NAT, site set changes only the public addresses.
-        command = f"pairvol init {setup.site} --address {setup.link_address.host} --listen {_PLACEHOLDER}"
+        command = format_command(
+            "pairvol init {} --address {} --listen {}", setup.site, setup.link_address.host, _PLACEHOLDER
+        )
         yield f"{_IF_CHANGED}, after stopping the array", f"{command} --vault" if purpose is Purpose.VAULT else command
     elif purpose is Purpose.PORTAL:
         working = [str(each) for each in setup.portals if each not in failed_portals]
-        yield _IF_CHANGED, " ".join(("pairvol site set --portal", *working, f"{_PLACEHOLDER}:{address.port}"))
+        yield _IF_CHANGED, format_command("pairvol site set --portal {}", [*working, f"{_PLACEHOLDER}:{address.port}"])
         if working:
-            yield "If it is gone for good", " ".join(("pairvol site set --portal", *working))
+            yield "If it is gone for good", format_command("pairvol site set --portal {}", working)
     else:
-        yield _IF_CHANGED, f"pairvol site set {setup.site} --link-address {_PLACEHOLDER}"
+        yield _IF_CHANGED, format_command("pairvol site set {} --link-address {}", setup.site, _PLACEHOLDER)
 
 
 def _is_hand_written(purpose: Purpose, address: Address, setup: Setup) -> bool:

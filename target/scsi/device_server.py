@@ -20,6 +20,7 @@ from storage_model.errors import CheckCondition
 from storage_model.nexus import ITNexus
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PAIR_CONTROL_IN, PairIn, decode_pair_control_in
 from storage_model.protocol.unit_frames import UnitChange
+from storage_model.shell import format_command
 from storage_model.site_names import SiteNames
 from storage_model.standards import scsi_pages as pages
 from storage_model.standards.scsi_cdb import OperationCode
@@ -738,10 +739,10 @@ class DeviceServer:
             lu.stale_nexuses.add(nexus)
             log.warning(
                 "LUN %d: the WWID changed since %s last used this LUN; its commands are rejected until you detach the"
-                " old disk on that host, and run pairvol host reattach %s",
+                " old disk on that host, and run %s",
                 lu.lun,
                 nexus,
-                host,
+                format_command("pairvol host reattach {}", host),
             )
         elif not is_stale and nexus in lu.stale_nexuses:
             lu.stale_nexuses.remove(nexus)

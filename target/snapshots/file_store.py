@@ -16,6 +16,7 @@ from weakref import WeakSet
 
 from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
+from storage_model.shell import format_command
 from storage_model.snapshot import UNLIMITED_BYTES, SnapshotRecord, SnapshotState, compute_reserve_bytes
 from storage_model.volume import MediumFailure, SpaceExhausted, Volume, VolumeError
 from target.runtime.worker_threads import WorkerThreads
@@ -55,7 +56,7 @@ def check_has_no_side_files(name: str, volume: Path) -> None:
     if _list_side_files(directory := directory_beside(volume)):
         raise UserError(
             f"volume {name}: it has snapshots, which writes without their state directory would damage",
-            fix=f"add --state-dir, make the volume write-protected, or delete them: rm -r {directory}",
+            fix=format_command("add --state-dir, make the volume write-protected, or delete them: rm -r {}", directory),
         )
 
 
@@ -118,9 +119,10 @@ class SideFileDirectory:
             elif is_writable and name["owner"].partition("-")[0] == own_catalog:
                 self._obsolete.append(self.directory / name.string)
             elif is_writable:
+                command = format_command("rm -r {}", self.directory)
                 raise UserError(
                     f"{self.directory} has snapshots of another state directory, which writes would damage",
-                    fix=f"use that state directory, make the volume write-protected, or run rm -r {self.directory}",
+                    fix=f"use that state directory, make the volume write-protected, or run {command}",
                 )
 
     def _open_needed(self, records: Sequence[SnapshotRecord]) -> None:

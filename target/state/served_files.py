@@ -10,6 +10,7 @@ from hashlib import sha256
 from pathlib import Path
 
 from storage_model.errors import UserError
+from storage_model.shell import format_command
 from storage_model.volume import VolumeError
 from target.configuration.volumes import VolumeConfig
 from target.state.metadata_store import MetadataStore, ServedFile
@@ -54,7 +55,7 @@ class ServedFiles:
             if is_expected and not is_missing_device(path):
                 problem = f"volume file {path} is missing: is its file system mounted?"
                 if not volume.is_managed:  # health has better advice for a managed one, such as a restore
-                    problem += f" To serve a new, empty one: touch {path}"
+                    problem += format_command(" To serve a new, empty one: touch {}", path)
                 raise StoreMissing(problem) from None
             return
         except OSError:  # opening the file gives a better error

@@ -12,6 +12,7 @@ from storage_model.errors import UserError
 from storage_model.process.locations import LOCK_FILE, VAULT_DIRECTORY
 from storage_model.process.pod_group import has_pod_group
 from storage_model.process.secret_files import read_acl
+from storage_model.shell import format_command
 from target.volumes.two_pass_copy import advance_mtimes
 
 _REWRITTEN_FILES = "*.bitmap", "*.key", "*.regions", "luns.json", "secrets/*", "snapshots/*/*", "vault/*/*.[ab]"
@@ -33,7 +34,7 @@ class StateDirectory:
         except OSError as error:
             reason = "not a directory" if isinstance(error, FileExistsError | NotADirectoryError) else error.strerror
             if os.path.isdir(path / VAULT_DIRECTORY):
-                command = f"pairvol backup list --vault {path.absolute()}"
+                command = format_command("pairvol backup list --vault {}", path.absolute())
                 _raise_unusable(path, str(reason), f"correct that, or read its recovery points at any array: {command}")
             _raise_unusable(path, str(reason))
 
@@ -41,10 +42,11 @@ class StateDirectory:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             os.close(self._lock)
+            command = format_command("pairvol status -a {}", path)
             _raise_unusable(
                 path,
                 "in use by another array",
-                f"it is already running (see pairvol status -a {path}); stop it first, or choose another --state-dir",
+                f"it is already running (see {command}); stop it first, or choose another --state-dir",
             )
 
     def record_config_file(self, source: str) -> None:
@@ -104,16 +106,17 @@ def _check_owners(path: Path, own_uid: int) -> None:
         _raise_unusable(path, "not a directory")
     _check_owner(path, path, status, own_uid)
     if status.st_mode & stat.S_IWOTH or (status.st_mode & stat.S_IWGRP and not _is_pod_volume(path, status)):
-        fix = f"use a new subdirectory, as with --state-dir {path / 'state'}"
+        fix = format_command("use a new subdirectory, as with --state-dir {}", path / "state")
         is_owner = status.st_uid == own_uid
-        _raise_unusable(path, "writable by other users", f"run chmod go-w {path}, or {fix}" if is_owner else fix)
+        command = format_command("chmod go-w {}", path)
+        _raise_unusable(path, "writable by other users", f"run {command}, or {fix}" if is_owner else fix)
 
     with os.scandir(path) as entries:
         for entry in entries:
             status = entry.stat(follow_symlinks=False)
             _check_owner(path, Path(entry), status, own_uid)
             if stat.S_ISREG(status.st_mode) and status.st_mode & stat.S_IWOTH:
-                _raise_unusable(path, f"{entry.name} is world-writable", f"run chmod o-w {entry.path}")
+                _raise_unusable(path, f"{entry.name} is world-writable", format_command("run chmod o-w {}", entry.path))
 
 
 def _is_pod_volume(path: Path, status: os.stat_result) -> bool:
@@ -124,7 +127,8 @@ def _is_pod_volume(path: Path, status: os.stat_result) -> bool:
 def _check_owner(directory: Path, path: Path, status: os.stat_result, own_uid: int) -> None:
     if status.st_uid not in (own_uid, 0):
         what = "it" if path == directory else f"{path.name} in it"
-        hint = f"if you trust {what}: chown -h {own_uid} {path}"
+        command = format_command("chown -h {} {}", own_uid, path)
+        hint = f"if you trust {what}: {command}"
         _raise_unusable(directory, f"{what} belongs to {_user_name(status.st_uid)}, not to {_user_name(own_uid)}", hint)
 
 

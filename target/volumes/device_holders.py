@@ -2,11 +2,12 @@
 
 import os
 import re
-import shlex
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
+
+from storage_model.shell import format_command
 
 
 class Holder(NamedTuple):
@@ -35,12 +36,12 @@ def _walk(device: Path) -> Iterator[Holder]:
     number = (device / "dev").read_text().strip()
     if any(line.split()[2] == number.encode() for line in Path("/proc/self/mountinfo").read_bytes().splitlines()):
         node = f"/dev/{device.resolve().name}"
-        yield Holder(f"the mounted file system on {node}", f"umount {node}")
+        yield Holder(f"the mounted file system on {node}", format_command("umount {}", node))
 
 
 def _describe(device: Path) -> Iterator[Holder]:
     if (device / "md").is_dir():
-        yield Holder(f"md RAID /dev/{device.name}", f"mdadm --stop /dev/{device.name}")
+        yield Holder(f"md RAID /dev/{device.name}", format_command("mdadm --stop /dev/{}", device.name))
     elif (device / "dm").is_dir():
         name = (device / "dm/name").read_text(errors="replace").strip()
         description = f"/dev/mapper/{name}"
@@ -48,4 +49,4 @@ def _describe(device: Path) -> Iterator[Holder]:
             group = re.split("(?<!-)-(?!-)", name)[0].replace("--", "-")  # the name is GROUP-VOLUME
             description = f"LVM volume group {group}"
         # Not vgchange -an, because a filter may hide the group, or the machine may have one of the same name.
-        yield Holder(description, f"dmsetup remove {shlex.quote(name)}")
+        yield Holder(description, format_command("dmsetup remove {}", name))

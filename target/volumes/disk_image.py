@@ -20,6 +20,7 @@ from tempfile import NamedTemporaryFile, gettempdir
 from storage_model.errors import UserError
 from storage_model.formats import Message, decode_json
 from storage_model.process.locations import fix_for_path, is_confined
+from storage_model.shell import format_command
 from target.api.commands.events import make_printable
 from target.volumes import qcow2_header
 from target.volumes.disk_content import SAMPLE_MIB, DiskContent, identify_content
@@ -144,7 +145,8 @@ class DiskImage:
             status, _ = await QEMU_IMG.run("check", "-f", layer.format, layer.filename, on_line=_ignore)
             if status not in _PASSED_CHECK:
                 name = make_printable(layer.filename)
-                fix = f"{_COPY_AGAIN}; qemu-img check {name} lists the errors"
+                command = format_command("qemu-img check {}", name)
+                fix = f"{_COPY_AGAIN}; {command} lists the errors"
                 raise UserError(f"--from {self.path}: {self._name(Path(name))} is corrupt", fix=fix)
 
         paths = [Path(layer.filename) for layer in layers] + [extent.path for each in extents for extent in each]

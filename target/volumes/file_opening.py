@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from storage_model.errors import UserError, fix_for_file
+from storage_model.shell import format_command
 from target.volumes.block_device import check_device, device_volume_id, is_block_device, is_missing_device
 from target.volumes.file_system import is_open_for_writing, sync_parent_directory
 from target.volumes.image_formats import SIGNATURE_BYTES, identify_container
@@ -45,7 +46,7 @@ def check_no_other_writer(path: Path) -> None:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)  # fails for an array, which has its own error
             raise UserError(
                 f"volume file {path}: another program has it open for writing",
-                fix=f"stop that program; fuser -v {path} names it",
+                fix=format_command("stop that program; fuser -v {} names it", path),
             )
 
 
@@ -60,7 +61,7 @@ def _check_is_raw(descriptor: int, path: Path, *, has_right_size: bool) -> None:
     if container := identify_container(os.pread(descriptor, SIGNATURE_BYTES, 0), path, f"volume file {path}"):
         fix = f"convert it with {container.format_conversion(path)}"
         if container.can_import:
-            fix = f"import it with pairvol volume add NAME --from {path}"
+            fix = format_command("import it with pairvol volume add NAME --from {}", path)
         raise UserError(
             f"volume file {path}: it is a {container.name} image,"
             " and hosts would see the container instead of its data",
@@ -113,7 +114,8 @@ def lock_and_size(
         return size_bytes
 
     if size_bytes is not None and current_bytes != size_bytes:
-        larger = f"; to make it larger: truncate -s {size_bytes} {path}" if current_bytes < size_bytes else ""
+        command = format_command("truncate -s {} {}", size_bytes, path)
+        larger = f"; to make it larger: {command}" if current_bytes < size_bytes else ""
         raise UserError(
             f"volume file {path}: it has {current_bytes} bytes, not the {size_bytes} of the volume{larger}",
             fix="to keep its size, omit the size",
@@ -121,7 +123,7 @@ def lock_and_size(
     if current_bytes == 0 or current_bytes % block_length:
         raise UserError(
             f"volume file {path}: {current_bytes} bytes are not a whole number of {block_length}-byte blocks",
-            fix=f"extend it with truncate -s %{block_length} {path}, or choose another file",
+            fix=format_command("extend it with truncate -s %{} {}, or choose another file", block_length, path),
         )
     return current_bytes
 

@@ -4,11 +4,11 @@
 an array must recognize these files without it.
 """
 
-import shlex
 from dataclasses import dataclass
 from pathlib import PurePath
 
 from storage_model.errors import UserError
+from storage_model.shell import format_command
 
 SIGNATURE_BYTES = 512
 """The length of the start of a file that contains every signature."""
@@ -27,7 +27,7 @@ class Container:
 
     def format_conversion(self, path: PurePath) -> str:
         """Return the command that converts the image. It names the driver, because QEMU takes a fixed VHD for raw."""
-        return f"qemu-img convert -f {self.driver} -O raw {shlex.quote(str(path))} FILE"
+        return format_command("qemu-img convert -f {} -O raw {} FILE", self.driver, path)
 
 
 QCOW2 = Container("qcow2", "qcow2")
@@ -67,7 +67,7 @@ def identify_container(header: bytes, path: PurePath, label: str) -> Container |
             return container
     for offset, signature, description, command in _ARCHIVES:
         if header.startswith(signature, offset):
-            fix = f"first unpack it with {command.format(shlex.quote(str(path)))}"
+            fix = f"first unpack it with {format_command(command, path)}"
             raise UserError(f"{label}: it is {description}", fix=fix)
     return None
 

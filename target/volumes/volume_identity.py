@@ -20,6 +20,7 @@ from threading import Lock, Thread
 from typing import NamedTuple
 
 from storage_model.errors import UserError, fix_for_file
+from storage_model.shell import format_command
 from target.runtime.machine_identity import machine_identity
 from target.volumes.block_device import device_volume_id, is_block_device
 from target.volumes.file_system import sync_parent_directory
@@ -106,7 +107,9 @@ def _describe_duplicate(path: Path, other: Path) -> UserError:
 def format_reset_id_command(path: Path) -> str:
     """Return the shell command that deletes the file's ID, so that a new one is generated."""
     sidecar = sidecar_path(path)
-    return f"rm {sidecar}" if sidecar.exists() else f"setfattr -x {VOLUME_ID_XATTR} {path}"
+    if sidecar.exists():
+        return format_command("rm {}", sidecar)
+    return format_command("setfattr -x {} {}", VOLUME_ID_XATTR, path)
 
 
 def _read_xattr(file: int | Path, path: Path) -> str | None:

@@ -509,6 +509,45 @@ def errors_have_a_fix(source: SourceFile) -> Iterator[Violation]:
             yield source.violation(node, "this error has no fix: add fix= with a valid example or the next command.")
 
 
+_PROGRAMS = (
+    "pairvol (?:backup|cci|config|events|health|host|init|job|join|pair|path|run|serve|shim|site|snapshot|status|token"
+    "|volume|witness)|rbd (?:config|feature|namespace|resize|snap)|chmod|chown|curl|dmsetup|fuser|iscsi-inq|iscsiadm"
+    "|journalctl|kubectl|mdadm|mkdir|multipathd?|mv|qemu-img|rm|setfattr|sg_[a-z]+|systemctl|touch"
+    "|truncate|udevadm|umount"
+)
+_PROSE = "again|and|at|first|for|has|here|if|in|is|lists|names|on|or|prints|shows|there|to|with"
+# A program and its arguments, up to punctuation or a word of prose. "{}" stands for a value.
+_COMMAND = re.compile(rf"(?<![\w/.-])(?:{_PROGRAMS})(?: (?!(?:{_PROSE})\b)[^\s,;()]*[^\s,;().:])+")
+
+
+def commands_are_quoted(source: SourceFile) -> Iterator[Violation]:
+    """Check that only ``format_command`` puts values into shell commands. It knows the commands by ``_PROGRAMS``.
+
+    The rule also checks that the template is no f-string, because mypy treats LiteralString as str.
+    """
+    for node in source.nodes if source.module != "storage_model.shell" else ():
+        if _dotted_name(node) in ("shlex.quote", "shlex.join"):
+            yield source.violation(node, "do not quote by hand: use storage_model.shell.format_command.")
+        elif any("{}" in command for command in _COMMAND.findall(_read_template(node))):
+            yield source.violation(node, "this command has an unquoted value: use storage_model.shell.format_command.")
+        elif isinstance(node, ast.Call) and _dotted_name(node.func) == "format_command":
+            template = node.args[0]
+            if any(isinstance(part, ast.JoinedStr) for part in ast.walk(template)):
+                yield source.violation(node, "the template must be a literal: pass its values as arguments.")
+
+
+def _read_template(node: ast.AST) -> str:
+    """Return the text of an f-string, a log format or a ``str.format`` call with "{}" for each value, or else ""."""
+    match node:
+        case ast.JoinedStr(values=parts):
+            return "".join(str(part.value) if isinstance(part, ast.Constant) else "{}" for part in parts)
+        case ast.Constant(value=str(text)) if "%s" in text:
+            return text.replace("%s", "{}")
+        case ast.Attribute(value=ast.Constant(value=str(text)), attr="format"):
+            return re.sub(r"\{\w*\}", "{}", text)
+    return ""
+
+
 _Function = ast.FunctionDef | ast.AsyncFunctionDef
 _COMMAND_HANDLERS = ("target/scsi/commands/", "target/management/commands/", "target/backup/commands/")
 _NOT_ERRORS = frozenset({"AssertionError", "NotImplementedError", "asyncio.CancelledError"})
@@ -614,6 +653,7 @@ PACKAGE_RULES: tuple[Rule, ...] = (
     no_io_builtins,
     json_is_parsed_in_one_place,
     errors_have_a_fix,
+    commands_are_quoted,
     docstrings_name_errors,
     has_module_docstring,
     kind_is_spelled_right,

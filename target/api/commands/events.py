@@ -7,6 +7,7 @@ from msgspec.structs import asdict, force_setattr
 
 from storage_model.formats import Message, Request
 from storage_model.options.token import redact_tokens
+from storage_model.shell import escape_controls
 from target.api.command import CommandSpec
 
 MAX_TEXT_LENGTH = 1000
@@ -46,8 +47,7 @@ def make_printable(text: str) -> str:
     Tokens are redacted, because an operator can give one in place of any argument, and read-only clients see the text.
     """
     text = redact_tokens(text)
-    if not text.isprintable():
-        text = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text[:MAX_TEXT_LENGTH])
+    text = escape_controls(text[: MAX_TEXT_LENGTH + 1])
     return text if len(text) <= MAX_TEXT_LENGTH else f"{text[: MAX_TEXT_LENGTH - 3]}..."
 
 

@@ -7,6 +7,7 @@ from msgspec import field
 from storage_model.errors import UserError
 from storage_model.formats import Message, Request
 from storage_model.nexus import normalise_name
+from storage_model.shell import format_command
 from target.api.advice import Advice, advise
 from target.api.command import CommandSpec
 from target.api.plan import LossKind
@@ -149,8 +150,9 @@ def list_replacement_steps(old_wwids: Mapping[str, str], hosts: Iterable[str]) -
     """Yield the commands that detach the disks ``old_wwids``, by volume name, and then admit ``hosts`` again."""
     yield "# On each host that still has the old devices, unmount them, and remove them as root:"
     for wwid in old_wwids.values():
-        yield f"multipath -f {wwid} || [ ! -e /dev/disk/by-id/dm-uuid-mpath-{wwid} ]"  # fails only if the map remains
-        paths = f"$(udevadm trigger -nv -y 'sd*[a-z]' -p ID_SERIAL={wwid})"
+        # This fails only if the map remains.
+        yield format_command("multipath -f {0} || [ ! -e /dev/disk/by-id/dm-uuid-mpath-{0} ]", wwid)
+        paths = format_command("$(udevadm trigger -nv -y 'sd*[a-z]' -p ID_SERIAL={})", wwid)
         yield f"for path in {paths}; do echo 1 >$path/device/delete; done"
     if commands := [advise_reattach(host, old_wwids).format() for host in hosts]:
         yield "# Once the WWIDs have changed, confirm that for each host, at the array:"
@@ -164,7 +166,7 @@ def list_wwid_steps(old_wwids: Mapping[str, str], wwids: Mapping[str, str], host
         return
     yield from ("", *list_replacement_steps(changed, hosts))
     yield "# Then, on each host, add the new devices. Keep this order, or the host has no failover:"
-    yield from (f"multipath -a {wwids[name]}" for name in changed)
+    yield from (format_command("multipath -a {}", wwids[name]) for name in changed)
     yield "iscsiadm -m session --rescan"
 
 
@@ -177,7 +179,8 @@ class WwidChanges(Message, frozen=True):
 
     def list_steps(self) -> Iterator[str]:
         """Yield the lines that a command prints after its result."""
-        yield from (f"  volume {name}: the WWID has changed to {wwid}" for name, wwid in self.wwids.items())
+        for name, wwid in self.wwids.items():
+            yield format_command("  volume {}: the WWID has changed to {}", name, wwid)
         yield from list_wwid_steps(self.old_wwids, self.wwids, self.stale_hosts)
 
 

@@ -10,6 +10,7 @@ from msgspec.structs import asdict
 from storage_model.errors import UserError, list_names
 from storage_model.options.sizes import parse_copy_rate
 from storage_model.options.token import VaultToken
+from storage_model.shell import format_command
 from target.api.commands.schedule import ScheduleResult
 from target.api.plan import Loss, LossKind, Plan
 from target.api.progress import Progress
@@ -165,7 +166,8 @@ async def remove_backup(context: Context, request: BackupRemoveRequest) -> Sched
             loss = Loss(LossKind.REDUNDANCY, name, f"later writes to {name} do not reach {vault}")
             job = get_backups(context).list_jobs().get(name)
             suffix = job.inventory.suffix if job and job.inventory else ""
-            notes.append(f"so that {vault} expects no more, run there: pairvol backup remove {name}{suffix} --received")
+            command = format_command("pairvol backup remove {} --received", name + suffix)
+            notes.append(f"so that {vault} expects no more, run there: {command}")
             await context.present(Plan((f"end the backups of {name}, and keep its recovery points",), (loss,)))
             await change.commit(lambda catalog: catalog.with_backup(name, None), entry)
         elif entry in change.catalog.overridden:
@@ -236,7 +238,9 @@ def _find_job(context: Context, name: str) -> BackupJob:
     if (job := backups.list_jobs().get(check_name(name, "NAME"))) is None:
         if backups.vault_service is not None and name in backups.vault_service.vault.list_points():
             raise UserError(f"{context.site} only receives the backups of {name}", fix="run the command at the source")
-        raise explain_no_backup(context, name, "backup", f"add one with pairvol backup add {name} TOKEN")
+        raise explain_no_backup(
+            context, name, "backup", format_command("add one with pairvol backup add {} TOKEN", name)
+        )
     return job
 
 

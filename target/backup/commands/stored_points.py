@@ -6,6 +6,7 @@ A deletion has no step, so the peer of a vault cannot request one.
 from contextlib import ExitStack
 
 from storage_model.errors import UserError
+from storage_model.shell import format_command
 from target.api.plan import Loss, LossKind, Plan
 from target.api.progress import Progress
 from target.backup.data_path.copier import Copier
@@ -76,7 +77,9 @@ async def delete_points(context: Context, request: DeleteRequest) -> DeleteResul
     vault = require_vault(context).vault
     name = request.name
     if request.all == (request.point is not None):
-        raise UserError("the command needs either POINT or --all", fix=f"see pairvol backup list {name[:80]}")
+        raise UserError(
+            "the command needs either POINT or --all", fix=format_command("see pairvol backup list {}", name[:80])
+        )
     points = vault.list_points().get(name, [])
     if not (points or request.all):
         raise explain_no_backup(context, name, "recovery point", "see pairvol backup list")

@@ -21,6 +21,7 @@ from functools import partial
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
+from storage_model.shell import format_command
 from storage_model.snapshot import MAX_SCAN_REGIONS, TRANSFER_NAME, SnapshotKind, SnapshotState
 from target.api.plan import LossKind, format_accept
 from target.backup.data_path.copier import Copier, select_all
@@ -335,7 +336,7 @@ def name_point(point: RecoveryPoint) -> str:
 
 def explain_damage(point: RecoveryPoint, problem: str) -> UserError:
     accept = format_accept(LossKind.DATA, name_point(point))
-    other = f"choose another from pairvol backup list {point.name}"
+    other = format_command("choose another from pairvol backup list {}", point.name)
     return UserError(
         f"recovery point {point.point} of {point.name} is damaged, so nothing was restored: {problem}",
         fix=f"to restore everything else, repeat the command with {accept}, or {other}" if point.volumes else other,

@@ -18,6 +18,7 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairVerb
 from storage_model.pair.timeouts import WITNESS_POLL_INTERVAL_SECONDS, WITNESS_POLLS_PER_INCREMENT
+from storage_model.shell import format_command
 from storage_model.volume import MediumFailure
 from target.api.plan import Loss, LossKind, Plan
 from target.api.site_facts import CauseKind
@@ -186,7 +187,9 @@ async def _plan_new_store(
     if store.file is not None:
         content = await check_new_file(context, volume, Path(store.file), size_bytes)
         if content is Content.DATA and request.file is None:
-            raise UserError(f"volume {name}: {problem}", fix=f"to overwrite it, add --file {store.file}")
+            raise UserError(
+                f"volume {name}: {problem}", fix=format_command("to overwrite it, add --file {}", store.file)
+            )
         losses += list_overwrite_losses(content, store.location)
     if old is not None and old != store:
         losses.append(Loss(LossKind.DATA, name, f"volume {name} no longer uses {old.location}, which stays as it is"))
@@ -272,7 +275,7 @@ def _find_replica_problem(array: Array, replicas: Sequence[Member], failed: Coll
     for member in replicas:
         if member.volume in failed or member.volume not in array.volumes:
             problem = f"the replica of pair {member.pair} at this site is offline or has failed"
-            repair = f"pairvol volume move {member.volume} --site {array.config.site_name}"
+            repair = format_command("pairvol volume move {} --site {}", member.volume, array.config.site_name)
             return UserError(problem, fix=f"to rebuild it from the other replica, run {repair}")
     try:
         array.restores.find_pairs([each.volume for each in replicas]).check_usable()
@@ -314,7 +317,7 @@ async def _check_peer_is_lost(
     # The peer is connected and has replicas, so the takeover is refused. The rest selects the advice.
     volumes = context.array.volumes
     scope = replicas[0].group if replicas[0].group in volumes.groups.by_name else replicas[0].pair
-    resync = f"pairvol pair resync {scope} --from {context.site} --wait"
+    resync = format_command("pairvol pair resync {} --from {} --wait", scope, context.site)
     is_online = all(each.volume in volumes for each in replicas)  # otherwise a restore at the peer takes over
     if is_online and not is_writable and await context.peer.run(_has_failed_disk, request_at_peer):
         raise UserError(
@@ -327,7 +330,7 @@ async def _check_peer_is_lost(
             f"{problem.problem}, and the replica at {site} cannot be restored either",
             fix=f"first resync from the site with the better data, and then repeat this; for this site, run {resync}",
         )
-    command = f"pairvol backup restore {request.name} {request.point}"
+    command = format_command("pairvol backup restore {} {}", request.name, request.point)
     raise UserError(
         f"{problem.problem}, and {site} has the other replica",
         fix=f"{problem.fix}. To return to the recovery point instead, run at {site}: {command}",

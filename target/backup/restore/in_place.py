@@ -21,6 +21,7 @@ from storage_model.errors import UserError, list_names
 from storage_model.formats import Request
 from storage_model.options.sizes import format_exact_size
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.shell import format_command
 from storage_model.snapshot import PointRestore, RestoreSize, SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
 from target.api.commands.snapshot import SnapshotInfo
@@ -222,7 +223,7 @@ def _list_notes(context: Context, order: _Order, source: PointSource) -> list[st
     if kept := [each for each in records if each.name == restore.snapshot]:
         problem = next((each.problem for each in kept if each.problem), "")
         content = f"is invalid ({problem})" if problem else "has the overwritten data"
-        command = f"pairvol snapshot delete {kept[0].scope} {restore.snapshot}"
+        command = format_command("pairvol snapshot delete {} {}", kept[0].scope, restore.snapshot)
         notes.append(f"snapshot {restore.snapshot} {content}; to free its space, run {command}")
     return notes
 

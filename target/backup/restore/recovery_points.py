@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from storage_model.errors import UserError
+from storage_model.shell import format_command
 from target.api.plan import Loss, LossKind, Plan
 from target.api.progress import Progress
 from target.backup.data_path.copier import Copier
@@ -158,9 +159,10 @@ def choose_point(points: Sequence[RecoveryPoint], name: str, wanted: str) -> Rec
 def select_point(points: Sequence[RecoveryPoint], name: str, wanted: str) -> RecoveryPoint:
     """Return the one of the ``points`` of ``name`` whose name is or starts with ``wanted``. Raises UserError."""
     if wanted == LATEST and (ends := [each for each in points if each.unresolved]):
+        command = format_command("pairvol backup list {}", name)
         raise UserError(
             f"latest is ambiguous, because the history of {name} breaks after {ends[-1].point}",
-            fix=f"give a point from pairvol backup list {name}, such as {ends[-1].point} or {points[-1].point}",
+            fix=f"give a point from {command}, such as {ends[-1].point} or {points[-1].point}",
         )
     if wanted == LATEST:
         return points[-1]
@@ -175,9 +177,10 @@ def select_point(points: Sequence[RecoveryPoint], name: str, wanted: str) -> Rec
         raise UserError(problem, fix="give the name of the backup, and its vault with --vault TOKEN")
     if len(found) != 1:
         examples = ", ".join(each.point for each in found[-_MAX_SUGGESTIONS:] or _list_nearest(points, wanted))
+        command = format_command("pairvol backup list {}", name)
         raise UserError(
             f"{wanted[:40]!r} matches {len(found) or 'no'} recovery points of {name}",
-            fix=f"give {LATEST}, or one from pairvol backup list {name}, such as {examples}",
+            fix=f"give {LATEST}, or one from {command}, such as {examples}",
         )
     return found[0]
 

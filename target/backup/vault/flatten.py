@@ -12,6 +12,7 @@ from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.pair.states import PairRole
+from storage_model.shell import format_command
 from storage_model.snapshot import BATCH_REGIONS
 from storage_model.volume import SpaceExhausted, VolumeError
 from target.api.commands.volumes import VOLUME_FLATTEN, VolumeFlattenRequest, VolumeFlattenResult
@@ -135,9 +136,10 @@ class _Flattening:
         """Raise UserError if there is damage and a replica, which the zeros would not reach."""
         name = self._volume.name
         if self.damaged and (control := self._volume.control) and control.replica.role is not PairRole.SMPL:
+            command = format_command("pairvol volume set {} --local", name)
             raise UserError(
                 f"volume {name} has {self.describe_damage()}, and zeros would not reach its other replica",
-                fix=f"overwrite those bytes from a host, or first run pairvol volume set {name} --local",
+                fix=f"overwrite those bytes from a host, or first run {command}",
             )
 
     async def zero_damage(self) -> str:
@@ -157,7 +159,7 @@ class _Flattening:
     def check_undamaged(self) -> None:
         if self.damaged:
             problem = f"hosts get MEDIUM ERROR for {self.describe_damage()}"
-            raise UserError(problem, fix=f"run pairvol volume flatten {self._volume.name}")
+            raise UserError(problem, fix=format_command("run pairvol volume flatten {}", self._volume.name))
 
     async def finish(self) -> None:
         """Release the point of the complete store."""

@@ -9,6 +9,7 @@ from storage_model.formats import Stored, Uint16, Unsigned
 from storage_model.options.address import Address
 from storage_model.options.token import SERVICE_SECRET_BYTES, VaultToken, certificate_fingerprint
 from storage_model.process.locations import SECRETS_DIRECTORY
+from storage_model.shell import format_command
 from target.backup.model.policy import Rules
 from target.backup.model.requests import FIRST_SOURCE
 from target.catalog.retention import parse_retention
@@ -84,7 +85,7 @@ def set_up_vault(
     old = load_settings(files)
     retention = parse_retention(keep or DEFAULT_RETENTION, "--keep")
     if old is not None and keep is not None and retention != old.rules.keep:
-        fix = f"to change that, run pairvol backup vault --keep {keep}"
+        fix = format_command("to change that, run pairvol backup vault --keep {}", keep)
         raise UserError(f"the vault keeps {old.rules.keep}", fix=fix)
 
     new = old or VaultSettings(host, VAULT_PORT, Rules(retention), b"", {FIRST_SOURCE: Source().with_new_secret()})

@@ -9,6 +9,7 @@ from typing import Any
 
 from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
+from storage_model.shell import format_command
 from target.api.command import CommandSpec, RequestT, ResultT
 from target.backup.model.protocol import BeginRequest, Inventory, RecoveryPoint, WriteRequest
 from target.backup.model.requests import FIRST_SOURCE
@@ -86,9 +87,10 @@ class SourceAccess:
 
     def _admit_data(self, length_bytes: int) -> None:
         if self.quota_bytes and self._measured_bytes + self._written_bytes + length_bytes > self.quota_bytes:
+            command = format_command("pairvol backup vault --source {} --quota SIZE", self._source)
             raise UserError(
                 f"source {self._source} has used its quota of {format_bytes(self.quota_bytes)}, and its recovery points"
                 " are intact",
-                fix=f"delete points there, or run pairvol backup vault --source {self._source} --quota SIZE",
+                fix=f"delete points there, or run {command}",
             )
         self._written_bytes += length_bytes

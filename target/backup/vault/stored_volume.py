@@ -10,6 +10,7 @@ from functools import partial
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.pair.dirty_bitmap import DirtyBitmap
+from storage_model.shell import format_command
 from storage_model.snapshot import BATCH_REGIONS
 from storage_model.volume import Buffer, VolumeError
 from target.backup.model.damage import with_damage
@@ -68,7 +69,9 @@ class StoredVolume:
             missing = DirtyBitmap(self.lost.size_bytes)
             missing.set_each(lost)
             problem = with_damage(self.point.describe(), {self.volume: missing}).problem
-            raise UserError(problem, fix=f"run pairvol backup verify {self.archive.name}", code=ErrorCode.DAMAGED)
+            raise UserError(
+                problem, fix=format_command("run pairvol backup verify {}", self.archive.name), code=ErrorCode.DAMAGED
+            )
         return b"".join(filter(None, found))
 
     # Verification

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 from storage_model.errors import UserError
+from storage_model.shell import format_command
 from storage_model.volume import SpaceExhausted, VolumeError
 from target.api.command import CommandSpec, RequestT, ResultT
 from target.backup.model import protocol
@@ -346,7 +347,7 @@ class Vault:
                 raise UserError(
                     f"volume {volume} {'reads' if point.volumes else 'may read'} its data from recovery point"
                     f" {point.point} of {point.name}",
-                    fix=f"first run pairvol volume remove {volume}",
+                    fix=format_command("first run pairvol volume remove {}", volume),
                 )
 
     def _find_unmatched(self, pins: Mapping[str, str]) -> str | None:

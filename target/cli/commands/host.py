@@ -1,7 +1,6 @@
 """The commands ``pairvol host add``, ``list``, ``set`` and ``remove``. [IO]"""
 
 import argparse
-import shlex
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
@@ -10,6 +9,7 @@ from typing import Any
 from initiator_shim.chap_arguments import load_account
 from initiator_shim.config import DEFAULT_LISTEN
 from storage_model.errors import UserError
+from storage_model.shell import format_command, join_lines
 from target.api.commands.hosts import (
     HOST_ADD,
     HOST_LIST,
@@ -190,11 +190,13 @@ def _format_added(host: HostAddResult) -> str:
     lines = [*_format_settings(host), *_format_iscsid_conf(host)]
     if host.has_stale_shim_login:
         lines += ["", "# Move the cluster's resources off the host. Then remove its old login and shim, as root:"]
-        lines += [f"iscsiadm -m node -p {DEFAULT_LISTEN} {verb} {_OR_NOT_FOUND}" for verb in ("--logout", "-o delete")]
+        shim_node = format_command("iscsiadm -m node -p {}", DEFAULT_LISTEN)
+        lines += [f"{shim_node} {verb} {_OR_NOT_FOUND}" for verb in ("--logout", "-o delete")]
         lines.append(_STOP_SHIM)
 
     if _needs_multipath(host):
-        lines += ["", "# On the host, add this to /etc/multipath.conf:", format_multipath_conf(_list_migrated(host))]
+        lines += ["", "# On the host, add this to /etc/multipath.conf:"]
+        lines += format_multipath_conf(_list_migrated(host)).splitlines()
         lines += ["", "# Then set up multipath, as root. Without these commands, the host has no failover:"]
         lines += [*_format_wwids(host), "multipathd reconfigure"]
 
@@ -203,9 +205,13 @@ def _format_added(host: HostAddResult) -> str:
             "",
             "# Install pairvol on the host, and start its shim, as root. The token is as secret as a password:",
         ]
-        lines += [_START_SHIM.format(host.shim.token), "", f"# Then log in, to {host.shim.site} through the shim:"]
+        lines += [
+            format_command(_START_SHIM, host.shim.token),
+            "",
+            f"# Then log in, to {host.shim.site} through the shim:",
+        ]
     else:
-        lines += ["", _ORDER_AFTER_OWN_ARRAY, "", "# Then log in:"]  # the unit of a shim has that order
+        lines += ["", *_ORDER_AFTER_OWN_ARRAY.splitlines(), "", "# Then log in:"]  # the unit of a shim has that order
 
     # Store all records before the first login, which can fail. A discovery might require another account.
     nodes = [node for site in _list_logins(host) for node in _format_nodes(site)]
@@ -216,7 +222,7 @@ def _format_added(host: HostAddResult) -> str:
 
     if any(site.logged_in for site in host.sites):
         lines += ["", "# The host is already logged in. To find new volumes, rescan:", _RESCAN]
-    return "\n".join([*lines, *_format_quorum_devices(host)])
+    return join_lines([*lines, *_format_quorum_devices(host)])
 
 
 def _format_iscsid_conf(host: HostAddResult) -> list[str]:
@@ -271,11 +277,12 @@ def _format_changed(args: argparse.Namespace, host: HostAddResult) -> str:
 
     if args.volumes or args.groups:
         if migrated := _list_migrated(host):
-            lines += ["", "# On the host, update this section of /etc/multipath.conf:", format_multipath_conf(migrated)]
+            lines += ["", "# On the host, update this section of /etc/multipath.conf:"]
+            lines += format_multipath_conf(migrated).splitlines()
             lines += ["", "# Then load it, as root:", "multipathd reconfigure"]
         lines += ["", "# On the host, add the volumes to multipath, and then rescan, as root:"]
         lines += [*_format_wwids(host), _RESCAN]
-    return "\n".join(lines)
+    return join_lines(lines)
 
 
 def _format_account_change(args: argparse.Namespace, host: HostAddResult) -> list[str]:
@@ -291,7 +298,7 @@ def _format_account_change(args: argparse.Namespace, host: HostAddResult) -> lis
     lines += ["", "# On the host, change the account, as root:", *_format_updates(host, settings)]
     if host.shim:
         lines += ["", "# Then restart the shim with the new account. First move the cluster's resources away:"]
-        lines.append(_START_SHIM.format(host.shim.token))
+        lines.append(format_command(_START_SHIM, host.shim.token))
 
     logged_in_nodes = [node for site in _list_logins(host) if site.logged_in for node in _format_nodes(site)]
     if logged_in_nodes:
@@ -321,7 +328,7 @@ def _format_wwids(host: HostAddResult) -> list[str]:
     An active/passive quorum disk gets no map, because only its path through the shim can reserve it.
     """
     wwids = dict.fromkeys(volume.wwid for site in host.sites for volume in site.volumes if not volume.needs_shim)
-    return [f"multipath -a {wwid}" for wwid in wwids]
+    return [format_command("multipath -a {}", wwid) for wwid in wwids]
 
 
 def _list_node_settings(host: HostAddResult) -> dict[str, str]:
@@ -341,12 +348,14 @@ def _list_chap_settings(host: HostAddResult) -> dict[str, str]:
 
 
 def _format_target(site: HostPaths) -> str:
-    return f"iscsiadm -m node -T {shlex.quote(site.target)}"
+    return format_command("iscsiadm -m node -T {}", site.target)
 
 
 def _format_nodes(site: HostPaths) -> list[str]:
     """Return the start of a command for each portal. The target name alone would select the other site too."""
-    return [f"{_format_target(site)} -p {shlex.quote(f'{portal.address},{portal.tag}')}" for portal in site.portals]
+    return [
+        _format_target(site) + format_command(" -p {}", f"{portal.address},{portal.tag}") for portal in site.portals
+    ]
 
 
 def _format_updates(host: HostAddResult, settings: dict[str, str]) -> list[str]:
@@ -354,7 +363,8 @@ def _format_updates(host: HostAddResult, settings: dict[str, str]) -> list[str]:
     targets = dict.fromkeys(map(_format_target, logins))
     if host.shim:  # a discovery may have added a record that bypasses the shim, and that must stay unused
         targets = dict.fromkeys(node for site in logins for node in _format_nodes(site))
-    return [f"{each} -o update -n {key} -v {shlex.quote(value)}" for each in targets for key, value in settings.items()]
+    updates = [format_command("-o update -n {} -v {:option}", key, value) for key, value in settings.items()]
+    return [f"{target} {update}" for target in targets for update in updates]
 
 
 def _add_remove_arguments(parser: argparse.ArgumentParser) -> None:
@@ -389,9 +399,9 @@ def _format_reattached(result: HostReattachResult) -> str:
         lines.append(f"note: {result.absent_site} was not reached; repeat the command there if health advises it")
     if result.disks:
         lines += ["", "# On the host, add the new devices, as root. Keep this order, or the host has no failover:"]
-        lines += [f"multipath -a {wwid}" for wwid in dict.fromkeys(disk.wwid for disk in result.disks)]
+        lines += [format_command("multipath -a {}", wwid) for wwid in dict.fromkeys(disk.wwid for disk in result.disks)]
         lines.append(_RESCAN)
-    return "\n".join(lines)
+    return join_lines(lines)
 
 
 def _format_list(result: HostListResult) -> Output:

@@ -3,7 +3,6 @@
 import argparse
 import asyncio
 import os
-import shlex
 import signal
 import sys
 from collections.abc import AsyncIterator, Collection, Sequence
@@ -15,6 +14,7 @@ from urllib.parse import urlsplit
 from storage_model.errors import UserError
 from storage_model.pair.states import FenceLevel
 from storage_model.process.service import configure_logging
+from storage_model.shell import format_command
 from target.assembly.config_source import ConfigSource
 from target.cli.array import parse_fault_control, serving
 from target.cli.commands.serve import VOLUME_SETTING_ADVICE
@@ -228,7 +228,7 @@ class _Child:
         except OSError as error:
             fix = "give the path of an executable file, or a program on $PATH"
             if " " in command[0] and isinstance(error, FileNotFoundError):
-                fix = f"for a command line, use -- sh -c {shlex.quote(command[0])}"
+                fix = format_command("for a command line, use -- sh -c {}", command[0])
             print(f"pairvol: run: cannot execute {command[0]}: {error.strerror}; {fix}", file=sys.stderr)
             return _NOT_FOUND if isinstance(error, FileNotFoundError) else _NOT_EXECUTABLE
 

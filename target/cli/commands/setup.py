@@ -4,7 +4,6 @@ import argparse
 import asyncio
 import json
 import os
-import shlex
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,6 +11,7 @@ from pathlib import Path
 from storage_model.errors import UserError
 from storage_model.options.address import ISCSI_PORT
 from storage_model.process.locations import default_state_dir
+from storage_model.shell import format_command
 from target.api.commands.configuration import POOL_PREFIX
 from target.api.protocol import JsonObject
 from target.cli.systemd import ARRAY_SERVICE
@@ -160,18 +160,18 @@ def _format_result(result: JsonObject) -> Iterator[str]:
         if not result["is_running"]:
             is_default = Path(result["state_dir"]) == default_state_dir()
             yield "Start the array:"
-            yield "  pairvol serve" + ("" if is_default else f" --state-dir {shlex.quote(result['state_dir'])}")
+            yield "  pairvol serve" + ("" if is_default else format_command(" --state-dir {}", result["state_dir"]))
     if result.get("status") == "pending":
         yield f"The array completes the join as soon as {result['peer_site']} answers. Check with pairvol health."
 
     if token := result.get("vault_token"):
         yield "At a source, run this for each group. The token can add and read recovery points, so keep it secret:"
-        yield f"  pairvol backup add NAME {token}"
+        yield format_command("  pairvol backup add NAME {}", token)
     if result.get("token"):
         expiry = time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(result["expires_at"]))
         yield f"At the second site, run this with its name and address. The token works once, until {expiry}:"
         command = "sudo pairvol join --systemd" if result.get("service") else "pairvol join"
-        yield f"  {command} SITE --address IP {result['token']}"
+        yield f"  {command} " + format_command("SITE --address IP {}", result["token"])
 
 
 def _run_with_grants(args: argparse.Namespace, *, is_service: bool) -> JsonObject:

@@ -3,7 +3,6 @@
 import argparse
 import asyncio
 import re
-import shlex
 import socket
 import sys
 from dataclasses import replace
@@ -22,6 +21,7 @@ from storage_model.process.memory_pressure import become_io_flusher
 from storage_model.process.secret_files import read_secret_file
 from storage_model.process.service import configure_logging
 from storage_model.process.standard_streams import non_blocking_streams
+from storage_model.shell import format_command
 from target.api.prompt import read_token
 from target.cli.systemd import SHIM_SERVICE, install_file
 from target.command_line.command import LocalCommand
@@ -142,7 +142,7 @@ def _install_service(config: ShimConfig, *, is_quiet: bool) -> None:
     has_new_token = install_file(_SERVICE_TOKEN, config.token.encode(), mode=0o600)
     has_new_settings = install_file(_SERVICE_SETTINGS, _render_settings(config, is_quiet=is_quiet))
     for name, module in _AGENT_MODULES.items():
-        launcher = f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -I -m {module} "$@"\n'
+        launcher = format_command('#!/bin/sh\nexec {} -I -m {} "$@"\n', sys.executable, module)
         install_file(_AGENT_DIRECTORY / name, launcher, mode=0o755)
 
     SHIM_SERVICE.start(should_restart=has_new_token or has_new_settings)

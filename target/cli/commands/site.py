@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from storage_model.errors import UserError
+from storage_model.shell import format_command
 from target.api.commands.api_access import API_SET, ApiSetRequest, ApiSetResult
 from target.api.commands.configuration import (
     PORTAL_SET,
@@ -70,21 +71,20 @@ def _format_replace(result: SiteReplaceResult) -> str:
     expiry = time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(result.expires_at))
     lines = [
         f"On the new machine, run this with its address. The token works once, until {expiry}:",
-        f"  pairvol join {site} --address {result.address} {result.token}",
+        format_command("  pairvol join {} --address {} {}", site, result.address, result.token),
         f"Then start pairvol serve there. {survivor} copies all volumes to it, and locks the old machine out.",
         f"If {site} returns before, the token is void.{_advise_rotation(result)}",
     ]
     if volumes := result.external_volumes:
-        options = " ".join(f"--file {name}=PATH" for name in volumes)
+        options = " ".join(format_command("--file {}=PATH", name) for name in volumes)
         lines.append(f"To keep volumes outside its state directory, as {survivor} does, add --store DIR, or {options}")
     return "\n".join(lines)
 
 
 def _format_removal(result: SiteRemoveResult) -> str:
-    return (
-        f"{result.site} is removed.\n"
-        f"To keep using {result.site} alone, run there: pairvol site remove {result.survivor}"
-    ) + _advise_rotation(result)
+    command = format_command("pairvol site remove {}", result.survivor)
+    text = f"{result.site} is removed.\nTo keep using {result.site} alone, run there: {command}"
+    return text + _advise_rotation(result)
 
 
 def _advise_rotation(result: SiteReplaceResult | SiteRemoveResult) -> str:

@@ -3,6 +3,7 @@
 import argparse
 import json
 
+from storage_model.shell import format_command
 from target.api.commands.api_access import TOKEN_ADD, TOKEN_REMOVE, ApiSite, TokenAddResult, TokenRemoveResult
 from target.command_line.client import array_command
 from target.command_line.connection import SiteRule
@@ -47,12 +48,17 @@ def _format_profile(result: TokenAddResult) -> str:
 
 
 def _format_site(site: ApiSite) -> str:
+    curl = format_command(
+        """curl --insecure --pinnedpubkey {} --oauth2-bearer "$TOKEN" -d '{{}}' {}/v1/health""",
+        site.pinned_key,
+        site.url,
+    )
     return f"""
 [[arrays]]
 site = {json.dumps(site.site)}
-url = "{site.url}"
-fingerprint = "{site.fingerprint}"
-# curl --insecure --pinnedpubkey {site.pinned_key} --oauth2-bearer "$TOKEN" -d '{{}}' {site.url}/v1/health"""
+url = {json.dumps(site.url)}
+fingerprint = {json.dumps(site.fingerprint)}
+# {curl}"""
 
 
 def _format_removal(result: TokenRemoveResult) -> str:

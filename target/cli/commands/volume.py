@@ -9,6 +9,7 @@ from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import ARMED
+from storage_model.shell import format_command, join_lines
 from target.api.commands.pair import VOLUME_ACTIVATE, ActivateRequest, ActivateResult
 from target.api.commands.stores import (
     VOLUME_ACCEPT,
@@ -266,7 +267,7 @@ def _format_added(args: argparse.Namespace, result: VolumeResult) -> str:
     if result.read_delay_seconds is not None:
         lines += [
             f"note: each read waits for the other site, a round trip of {1000 * result.read_delay_seconds:.1f} ms",
-            f"  To read without that wait: pairvol volume set {result.group} --reads lease",
+            format_command("  To read without that wait: pairvol volume set {} --reads lease", result.group),
             "  Hosts can then read stale data after a site's machine was paused, as a VM can be.",
         ]
     return "\n".join(lines)
@@ -334,12 +335,12 @@ def _format_grown(result: VolumeGrowResult) -> str:
     old_size = format_bytes(result.old_size_bytes)
     change = f"has grown from {old_size} to {size}" if result.is_changed else f"already has {size}"
     later = f"; {result.absent_site} follows when it connects, and needs the space" if result.absent_site else ""
-    return "\n".join(
+    return join_lines(
         (
             f"volume {result.name} {change} at {' and '.join(result.sites)}{later}",
             "On each Linux host that uses it, run these commands, and then grow the file system:",
             "  iscsiadm -m session --rescan",
-            f"  multipathd resize map {result.wwid}",
+            format_command("  multipathd resize map {}", result.wwid),
             "  multipathd reconfigure",
         )
     )
@@ -377,7 +378,7 @@ def _format_moved(result: VolumeMoveResult) -> str:
     lines = [f"volume {result.name} at {result.site} {outcome}: {result.file}, {result.state}"]
     if result.old not in (None, result.file):
         lines.append(f"  {result.old} is no longer used, and was not erased")
-    return "\n".join((*lines, *result.wwid_changes.list_steps()))
+    return join_lines((*lines, *result.wwid_changes.list_steps()))
 
 
 def _add_accept_arguments(parser: argparse.ArgumentParser) -> None:
@@ -389,7 +390,7 @@ def _add_accept_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _format_accepted(result: AcceptResult) -> str:
     state = f"is not in service: {result.problem}" if result.problem else f"is online, with WWID {result.wwid}"
-    return "\n".join((f"volume {result.name} at {result.site} {state}", *result.wwid_changes.list_steps()))
+    return join_lines((f"volume {result.name} at {result.site} {state}", *result.wwid_changes.list_steps()))
 
 
 def _add_activate_arguments(parser: argparse.ArgumentParser) -> None:

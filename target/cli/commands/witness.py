@@ -3,7 +3,6 @@
 import argparse
 import asyncio
 import os
-import shlex
 from pathlib import Path
 
 from storage_model.errors import UserError, fix_for_file
@@ -13,6 +12,7 @@ from storage_model.process.locations import default_witness_dir
 from storage_model.process.secret_files import read_secret_file
 from storage_model.process.service import configure_logging, is_service
 from storage_model.process.standard_streams import non_blocking_streams, print_checked
+from storage_model.shell import format_command
 from target.api.commands.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult
 from target.api.plan import Loss, LossKind, Plan
 from target.api.prompt import confirm_plan
@@ -76,18 +76,21 @@ def _serve(args: argparse.Namespace) -> int:
         return 0
 
     # The output of a service goes to the journal, which must not get the secret token.
-    hint = f"To print its token, run: pairvol witness token --state-dir {shlex.quote(str(path))}"
+    hint = format_command("To print its token, run: pairvol witness token --state-dir {}", path)
     text = hint if is_service() else _format_token(token)
     asyncio.run(directory.serve(lambda: print_checked(f"The witness is running at {token.address}.", text)))
     return 0
 
 
 def _format_token(token: WitnessToken, program: str = "pairvol", init: str = "init") -> str:
-    return (
+    return format_command(
         "Keep its token secret. If both sites are already set up, run this at one of them:\n"
-        f"  {program} witness set {token.encode()}\n"
+        "  {program} witness set {token}\n"
         "Otherwise, run this at the first site, with its name and address:\n"
-        f"  {program} {init} SITE --address IP --witness {token.encode()}"
+        "  {program} {init:option} SITE --address IP --witness {token}",
+        program=program.split(),
+        init=init.split(),
+        token=token.encode(),
     )
 
 

@@ -23,6 +23,7 @@ from pathlib import Path, PurePath
 
 from storage_model.errors import UserError
 from storage_model.formats import Stored
+from storage_model.shell import format_command
 from target.cli.paths.acl import ACL_XATTR, READ, SEARCH, WRITE, get_user_permissions, set_user_permissions
 from target.cli.paths.resolution import Node, Resolution, resolve
 from target.volumes.block_device import is_missing_device
@@ -340,7 +341,7 @@ def read_trusted_text(account: ServiceAccount, path: str) -> str:
         if node.status.st_uid == account.uid or node.status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
             raise UserError(
                 f"{path} names files for the array, and other users than root can change it",
-                fix=f"run chown root {path}, and chmod go-w {path}",
+                fix=format_command("run chown root {0}, and chmod go-w {0}", path),
             )
         if account.can_rename_along(found):
             raise UserError(
@@ -372,5 +373,9 @@ def _write_entry(node: Node, account: ServiceAccount, permissions: int) -> None:
     except OSError as error:
         if error.errno != errno.EOPNOTSUPP:
             raise
-        remedy = f"chmod o+x {node.path}" if permissions == SEARCH else f"chown {account.name} {node.path}"
+        remedy = (
+            format_command("chmod o+x {}", node.path)
+            if permissions == SEARCH
+            else format_command("chown {} {}", account.name, node.path)
+        )
         raise UserError(f"the file system of {node.path} has no POSIX ACLs", fix=f"first run {remedy}") from None

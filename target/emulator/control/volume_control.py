@@ -7,6 +7,7 @@ from typing import Protocol
 
 from storage_model.errors import UserError
 from storage_model.options.sizes import parse_size
+from storage_model.shell import format_command
 from target.array.array import Array
 from target.array.reload import Reloader
 from target.array.served_volume import ServedVolume
@@ -121,7 +122,10 @@ class VolumeControl:
             await self._testbed.wait_state_lost()
             volume = self._find_volume(lun).config
             if volume.is_managed:
-                raise UserError(f"LUN {lun} is from pairvol volume add", fix=f"use pairvol volume remove {volume.name}")
+                raise UserError(
+                    f"LUN {lun} is from pairvol volume add",
+                    fix=format_command("use pairvol volume remove {}", volume.name),
+                )
             if find_unit(self._testbed.array, lun).coordinator is not None:
                 raise UserError(f"LUN {lun} is shared with another array", fix="choose a local volume")
 

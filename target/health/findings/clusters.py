@@ -14,6 +14,7 @@ from storage_model.nexus import shorten_name
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from storage_model.shell import format_command
 from target.api.advice import Fix, advise
 from target.api.health_report import ClusterHealth, Finding, Kind, Level, NodeHealth
 from target.api.site_facts import DiskState, QuorumHost, Service, WriteState
@@ -180,7 +181,7 @@ def _is_unknown(cluster: _Cluster, node: _Node) -> bool:
 
 def _describe_missing_site(disk: VolumeView, name: str) -> _Obstacle:
     fixes = tuple(
-        Fix(f"If {shorten_name(name)} is at {site}", f"pairvol host set {name} --near {site}")
+        Fix(f"If {shorten_name(name)} is at {site}", format_command("pairvol host set {} --near {}", name, site))
         for site in (disk.local.argument, disk.link.peer_argument)
     )
     return _Obstacle("it has no site, and therefore no shim", fixes=fixes, kind=Kind.SHIM_MISSING)
@@ -194,7 +195,7 @@ def _check_access(cluster: _Cluster, node: _Node) -> Iterator[_Obstacle]:
     replicas = (view.get_replica(node.site) for view, _ in cluster.volumes)
     if missing := [each.name for each in replicas if each is not None and each.lun not in host.luns]:
         names = list_names(missing)
-        command = f"pairvol host set {host.name} --volume {' '.join(missing)}"
+        command = format_command("pairvol host set {} --volume {}", host.name, missing)
         fix = Fix(f"To give {names} to {shorten_name(host.name)}", command)
         yield _Obstacle(f"it has no access to {names}", fixes=(fix,), kind=Kind.HOST_LACKS_VOLUME)
 
@@ -218,7 +219,7 @@ def _check_login(cluster: _Cluster, node: _Node) -> Iterator[_Obstacle]:
 
 def _describe_setup(node: _Node, reason: str, *, is_finding: bool) -> _Obstacle:
     name = node.host.name
-    fix = Fix(f"For the commands to run on {shorten_name(name)}", f"pairvol host add {name}")
+    fix = Fix(f"For the commands to run on {shorten_name(name)}", format_command("pairvol host add {}", name))
     return _Obstacle(reason, fixes=(fix,), kind=Kind.SHIM_MISSING, site=node.site, is_finding=is_finding)
 
 

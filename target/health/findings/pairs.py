@@ -12,6 +12,7 @@ from storage_model.protocol.pair_json import (
     sides_needing_force,
 )
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
+from storage_model.shell import format_command
 from target.api.advice import RESYNC, Advice, Fix, advise
 from target.api.health_report import Finding, Kind
 from target.api.site_facts import CauseKind, DiskState, Service, VolumeVerb
@@ -106,7 +107,9 @@ def _check_unfinished(view: VolumeView) -> Iterator[Finding]:
                 Fix.of(f"To make it {Mode.ACTIVE_ACTIVE}", advise("volume set", name, active_active=True)),
                 Fix.of(f"To make it {Mode.ACTIVE_PASSIVE}", advise("volume set", name, active_passive=True)),
             ]
-        yield view.report(Kind.NOT_CREATED, f"hidden from hosts: pairvol volume {verb} has not finished", "", *fixes)
+        yield view.report(
+            Kind.NOT_CREATED, format_command("hidden from hosts: pairvol volume {} has not finished", verb), "", *fixes
+        )
 
 
 def _check_unpaired(view: VolumeView, status: PairStatus) -> Iterator[Finding]:

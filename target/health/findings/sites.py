@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 from storage_model.errors import list_names
 from storage_model.options.sizes import format_bytes
 from storage_model.release import Release
+from storage_model.shell import format_command
 from storage_model.snapshot import compute_reserve_bytes
 from target.api.advice import Fix, advise
 from target.api.health_report import Finding, Kind, Level
@@ -225,7 +226,7 @@ def check_link(local: SiteFacts) -> Iterator[Finding]:
 
     # Replacing the peer rebuilds it from this site, so that is advised only if this site serves every pair.
     is_serving = all(volume.service is Service.READ_WRITE for volume in local.volumes if volume.pair)
-    replace_site = Fix(f"If {peer} is lost for good", f"pairvol site replace {link.peer_argument}")
+    replace_site = Fix(f"If {peer} is lost for good", format_command("pairvol site replace {}", link.peer_argument))
     fixes = (replace_site,) if is_serving else ()
 
     if local.release and link.peer_release and not local.release.can_connect_to(link.peer_release):
@@ -278,14 +279,16 @@ def _report_refusal(local: SiteFacts, peer: str, greeting: GreetingFacts) -> Fin
         text = "is running, but its certificate is unknown here"
         fix = Fix(
             f"If pairvol site list --credentials at {peer} shows this fingerprint",
-            f"pairvol site set --trust {unknown}",
+            format_command("pairvol site set --trust {}", unknown),
         )
     elif refused:
         text = f"is running, but does not accept the certificate of {local.name}"
-        fix = Fix(f"At {peer}", f"pairvol site set --trust {refused}")
+        fix = Fix(f"At {peer}", format_command("pairvol site set --trust {}", refused))
     else:
         text = f"is running, but no longer shares its pairs with this state of {local.name}"
-        fix = Fix(f"Stop this array. To rebuild it, at {peer}", f"pairvol site replace {local.argument}")
+        fix = Fix(
+            f"Stop this array. To rebuild it, at {peer}", format_command("pairvol site replace {}", local.argument)
+        )
 
     detail = f"the state of {local.name} is outdated, as after the restore of a backup" if greeting.is_outdated else ""
     return Finding(Kind.LINK_REFUSED, peer, text, detail, site=peer, fixes=(fix,))

@@ -6,6 +6,8 @@ Each kind of work has its own task and its own persistent state. The list is der
 import time
 from collections.abc import Iterator
 
+from storage_model.shell import format_command
+from target.api.advice import advise
 from target.api.progress import Progress
 from target.management.execution.context import Context
 from target.management.execution.jobs import Work
@@ -21,7 +23,8 @@ def list_background_work(context: Context) -> Iterator[Work]:
     for restore in array.restores.running.values():
         request = restore.subject.request
         command = " ".join((request.command, *request.operands))
-        yield Work(command, restore.progress, f"to give up the restore, run pairvol {command} --abort")
+        abort = advise(request.command, *request.operands, abort=True)
+        yield Work(command, restore.progress, f"to give up the restore, run {abort.format()}")
     for volume in array.volumes.values():
         if volume.flattening is not None:
             yield Work(f"flatten {volume.name}", volume.flattening, "wait for its end; it stops if space gets short")
@@ -41,7 +44,7 @@ def _list_work_of_pair(control: PairControl) -> Iterator[Work]:
         advice = "wait for its end, because the volume has no consistent data until then"
         yield Work(f"restore the resync image of {name}", measure_progress([status]), advice)
     elif is_copying(status):
-        advice = f"to stop the copy, run pairvol pair split {status.group_name or name}"
+        advice = format_command("to stop the copy, run pairvol pair split {}", status.group_name or name)
         yield Work(f"resync {name}", measure_progress([status]), advice)
     elif is_verifying(status) and (verify := replica.copy.verify_progress) is not None:
         started_at = to_unix_time(verify.started_at)

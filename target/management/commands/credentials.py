@@ -14,6 +14,7 @@ from storage_model.errors import ErrorCode, UserError
 from storage_model.formats import Request
 from storage_model.options.secret import SecretSource
 from storage_model.process.locations import SECRETS_DIRECTORY
+from storage_model.shell import format_command
 from target.api.commands.credentials import (
     CREDENTIAL_LIST,
     CREDENTIAL_REVOKE,
@@ -77,7 +78,7 @@ async def _list_tokens(context: Context) -> list[Credential]:
         is_open = token.outage is None if peer is None else not token.has_outage_ended(peer.generation.own)
         if is_open and not token.used_by and time.time() < token.expires_at:
             detail = "adds a second site" if token.outage is None else f"replaces {config.peer_site_name}"
-            revoke = f"pairvol site revoke {token.name}"
+            revoke = format_command("pairvol site revoke {}", token.name)
             credentials.append(
                 Credential(CredentialKind.TOKEN, token.name, detail, revoke=revoke, expires_at=token.expires_at)
             )
@@ -106,7 +107,11 @@ def _list_api_tokens(context: Context) -> Iterator[Credential]:
     for name, token in context.catalog.version.catalog.tokens.items():
         detail = "read-only token" if token.is_read_only else "administrator's token"
         yield Credential(
-            CredentialKind.API, name, detail, f"pairvol token add {name} --new-secret", f"pairvol token remove {name}"
+            CredentialKind.API,
+            name,
+            detail,
+            format_command("pairvol token add {} --new-secret", name),
+            format_command("pairvol token remove {}", name),
         )
 
 
@@ -118,9 +123,13 @@ def _list_accounts(context: Context) -> Iterator[Credential]:
         if rule.admin:
             yield Credential(CredentialKind.ADMIN, rule.initiator, detail)
         elif config.state_dir is not None and rule.initiator in context.catalog.version.catalog.hosts:
-            rotate = f"pairvol host set {rule.initiator} --new-secret" if rule.chap else ""
+            rotate = format_command("pairvol host set {} --new-secret", rule.initiator) if rule.chap else ""
             yield Credential(
-                CredentialKind.HOST, rule.initiator, detail, rotate, f"pairvol host remove {rule.initiator}"
+                CredentialKind.HOST,
+                rule.initiator,
+                detail,
+                rotate,
+                format_command("pairvol host remove {}", rule.initiator),
             )
         elif rule.initiator != NOBODY:
             yield Credential(CredentialKind.HOST, rule.initiator, detail)
@@ -149,7 +158,7 @@ def _list_witness_credentials(context: Context) -> Iterator[Credential]:
 
 def _list_exports(context: Context) -> Iterator[Credential]:
     config = context.array.config
-    site = f" --site {config.site or config.serial}" if config.remote_copy is not None else ""
+    site = format_command(" --site {}", config.site or config.serial) if config.remote_copy is not None else ""
     for record in context.array.snapshots.table.list_exported():
         if (export := record.export) is not None:
             name = f"{record.scope} {record.name}"
@@ -158,7 +167,7 @@ def _list_exports(context: Context) -> Iterator[Credential]:
                 CredentialKind.EXPORT,
                 name,
                 f"{access}, to {export.host}",
-                revoke=f"pairvol snapshot unexport {name}{site}",
+                revoke=format_command("pairvol snapshot unexport {} {}", record.scope, record.name) + site,
             )
 
 

@@ -10,6 +10,7 @@ from storage_model.nexus import is_full_name, normalise_name
 from storage_model.options.sizes import format_bytes, parse_size
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
+from storage_model.shell import format_command
 from storage_model.snapshot import SnapshotExport, SnapshotExported, SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
 from target.api.commands.exports import (
@@ -91,7 +92,7 @@ async def _export(context: Context, request: ExportRequest) -> ExportResult:
     if first.export is None:
         known = array.server.attachments.list_known_luns(host)
         if reused := ", ".join(str(each.lun) for each in exports.values() if each.lun in known):
-            fix = f"detach it, and run pairvol host reattach {host}"
+            fix = format_command("detach it, and run pairvol host reattach {}", host)
             warnings.append(f"{host} may still have an earlier disk at LUN {reused}; {fix}")
         try:
             await array.volumes.exports.export(first, exports)
@@ -184,7 +185,7 @@ def _find_rule(context: Context, host: str) -> AccessRule:
     for rule in context.array.portal.access.rules or [ALLOW_ALL]:
         if rule.matches_name(host):
             return rule
-    raise UserError(f"no access rule lets {host} log in", fix=f"first run pairvol host add {host}")
+    raise UserError(f"no access rule lets {host} log in", fix=format_command("first run pairvol host add {}", host))
 
 
 def _find_live_volumes(context: Context, host: str, records: Sequence[SnapshotRecord]) -> dict[str, int]:

@@ -19,6 +19,7 @@ from storage_model.options.address import peer_address, split_address
 from storage_model.options.secret import make_secret
 from storage_model.options.token import ShimToken
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name, name_shim
+from storage_model.shell import format_command
 from target.api.commands.hosts import (
     HOST_ADD,
     HOST_LIST,
@@ -371,7 +372,7 @@ def _plan_shim(context: Context, name: str, host: Host, paths: Mapping[str, Host
     if not host.near:
         raise UserError(
             f"volume {disks[0]} is a quorum disk, which the host reserves through a shim at its own site",
-            fix=f"add --near {context.site} or --near {context.array.config.peer_site_name}",
+            fix=format_command("add --near {} or --near {}", context.site, context.array.config.peer_site_name),
         )
     if (site := paths.get(host.near)) is None:
         return None

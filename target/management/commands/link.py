@@ -9,6 +9,7 @@ from storage_model.errors import UserError
 from storage_model.formats import Message, Request
 from storage_model.options.address import Address
 from storage_model.pair.states import FenceLevel, PairState
+from storage_model.shell import format_command
 from target.api.commands.link import (
     LINK_RECONNECT,
     LINK_REKEY,
@@ -117,7 +118,7 @@ async def reconnect(context: Context, request: Request) -> LinkReconnectResult:
             if fence is not FenceLevel.NEVER:
                 raise UserError(
                     f"pair {name} has fence level {fence.name.lower()}, so its hosts would get errors",
-                    fix=f"run pairvol pair split {name}",
+                    fix=format_command("run pairvol pair split {}", name),
                 )
 
         if error := (await probe_link(context, session)).error:
@@ -243,7 +244,9 @@ async def trust(context: Context, request: LinkTrustRequest) -> LinkTrustResult:
         if is_new:
             await context.run(accept, _CertificatesRequest((ssl.DER_cert_to_PEM_cert(certificate),)))
         own = format_fingerprint(_require_generated_certificate(context).certificate)
-    return LinkTrustResult(name, None if own in greeting.trusted else f"pairvol site set --trust {own}")
+    return LinkTrustResult(
+        name, None if own in greeting.trusted else format_command("pairvol site set --trust {}", own)
+    )
 
 
 def _require_generated_certificate(context: Context) -> LinkTls:

@@ -17,6 +17,7 @@ from dataclasses import replace
 from storage_model.errors import UserError
 from storage_model.formats import Request
 from storage_model.options.address import Address, is_wildcard_address, split_address
+from storage_model.shell import format_command
 from target.api.commands.link import (
     LINK_MOVE,
     LinkMoveRequest,
@@ -93,7 +94,7 @@ async def move(context: Context, request: LinkMoveRequest) -> LinkMoveResult:
             await _move_at_both_sites(context, session, site, str(address))
 
     name = request.name or context.array.config.site or context.array.config.serial
-    command = f"pairvol site set {name} --link-address {address}"
+    command = format_command("pairvol site set {} --link-address {}", name, address)
     return LinkMoveResult(site, str(address), None if is_complete else other, command)
 
 

@@ -3,6 +3,7 @@
 from contextlib import suppress
 
 from storage_model.errors import UserError
+from storage_model.shell import format_command
 from target.api.commands.snapshot import SNAPSHOT_RESTORE
 from target.management.commands.snapshots import has_snapshot, name_for_peer
 from target.management.commands.volume_facts import VolumeRequest, inspect_site
@@ -30,5 +31,7 @@ async def find_at_peer(
         elif await has_snapshot(session, name_for_peer(array, name), snapshot):
             problem = f"snapshot {snapshot} of {name} exists only at {peer}, not at {context.site}"
             is_local_only = command == SNAPSHOT_RESTORE.name  # its --site is only a safeguard
-            return UserError(problem, fix=fix if is_local_only else f"repeat the command with --site {peer}")
+            return UserError(
+                problem, fix=fix if is_local_only else format_command("repeat the command with --site {}", peer)
+            )
     return None

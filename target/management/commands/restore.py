@@ -13,6 +13,7 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
+from storage_model.shell import format_command
 from storage_model.snapshot import RestoreSize, describe_lost_regions, describe_suspicion
 from target.api.commands.hosts import list_replacement_steps
 from target.api.commands.snapshot import SNAPSHOT_RESTORE, RestoreRequest, RestoreResult, SnapshotInfo
@@ -401,7 +402,8 @@ async def _settle_pairs(context: Context, pairs: RestoredPairs, restoration: _Re
         notes.append(f"{peer} is not connected; {name} resyncs when it is. If it does not, see pairvol health")
 
     if _list_borrowed(context, restoration):
-        notes.append(f"this site is now the primary; if that lasts, run pairvol pair swap {name} --to {peer}")
+        command = format_command("pairvol pair swap {} --to {}", name, peer)
+        notes.append(f"this site is now the primary; if that lasts, run {command}")
     return notes
 
 

@@ -12,6 +12,7 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.tiebreak import is_failover_ready
 from storage_model.pair.timeouts import REPLACEMENT_WAIT_SECONDS
+from storage_model.shell import format_command
 from target.api.commands.site import (
     SITE_LIST,
     SITE_REMOVE,
@@ -119,7 +120,8 @@ async def remove_site(context: Context, request: SiteRequest) -> SiteRemoveResul
         serial = config.remote_copy.peer_serial
         require_setup(context, "remove the pairs there and run pairvol config reload, and then do the same with it")
         if volumes := [pair.volume for pair in config.pairs]:
-            fix = f"for each, at the site of its primary, first run pairvol volume set {volumes[0]} --local"
+            command = format_command("pairvol volume set {} --local", volumes[0])
+            fix = f"for each, at the site of its primary, first run {command}"
             raise UserError(f"volumes are still replicated to {name}: {list_names(volumes)}", fix=fix)
 
         text = f"no volume could be replicated until an empty site joins in place of {name}"
@@ -179,7 +181,8 @@ async def check_can_rebuild(context: Context) -> dict[str, str]:
     for name, control in peer.controls.items():
         replica = control.replica
         record = replica.record
-        takeover = f"if {lost} is lost for good, run pairvol pair takeover {control.group.name or name} first"
+        command = format_command("pairvol pair takeover {}", control.group.name or name)
+        takeover = f"if {lost} is lost for good, run {command} first"
         if replica.is_quarantined:
             unusable[name] = "is empty or was rolled back"
         elif replica.role is PairRole.SMPL:
@@ -195,10 +198,10 @@ async def check_can_rebuild(context: Context) -> dict[str, str]:
 
 def _connected_error(config: ArrayConfig) -> UserError:
     site = config.peer_site_name
+    command = format_command("pairvol volume move VOLUME --site {}", site)
     return UserError(
         f"{site} is connected, so it cannot be replaced",
-        fix=f"for a failed disk, run pairvol volume move VOLUME --site {site}, and to replace the whole machine,"
-        " stop its array first",
+        fix=f"for a failed disk, run {command}, and to replace the whole machine, stop its array first",
     )
 
 

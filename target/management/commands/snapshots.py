@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.shell import format_command
 from storage_model.snapshot import (
     SnapshotExported,
     SnapshotRecord,
@@ -246,7 +247,8 @@ async def _plan_deletion(context: Context, request: SnapshotRequest) -> Plan:
     try:
         records = check_deletion(array, request.name, request.snapshot)
     except SnapshotExported as error:
-        raise UserError(error.problem, fix=error.fix + (f" --site {request.site}" if request.site else "")) from None
+        option = format_command(" --site {}", request.site) if request.site else ""
+        raise UserError(error.problem, fix=error.fix + option) from None
 
     losses: tuple[Loss, ...] = ()
     if any(each.is_restore_failed for each in records):

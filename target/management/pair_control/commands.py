@@ -18,6 +18,7 @@ from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_json import INCONSISTENT_SIDES
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from storage_model.shell import format_command
 from target.api.advice import format_chain
 from target.api.commands.pair import (
     ActivateRequest,
@@ -359,7 +360,11 @@ async def swap(pairs: TwoSiteAccess, operator: Operator, request: SwapRequest) -
     first = units[0].status
     is_at_peer = request.to is not None and not _is_this_site(first, "--to", request.to)
     if (lost := _find_disconnected(units)) is not None:
-        fix = "see pairvol health" if is_at_peer else f"if it is lost, run pairvol pair takeover {lost.group_name}"
+        fix = (
+            "see pairvol health"
+            if is_at_peer
+            else format_command("if it is lost, run pairvol pair takeover {}", lost.group_name)
+        )
         raise UserError(f"swap {name}: {lost.peer_name} is not connected", fix=fix)
 
     options = TakeoverOptions(is_single=request.single)
@@ -371,7 +376,7 @@ async def swap(pairs: TwoSiteAccess, operator: Operator, request: SwapRequest) -
         await operator.present(plan)
         if request.to is None and not plan.actions:
             other = first.peer_site or first.peer_serial
-            operator.note(name, f"this is the primary site already; to change that, add --to {other}")
+            operator.note(name, format_command("this is the primary site already; to change that, add --to {}", other))
 
         if is_at_peer:
             # The site that becomes the primary requests the swap. This one may apply the commit a moment later.
@@ -512,7 +517,7 @@ async def activate(pairs: PairAccess, operator: Operator, request: ActivateReque
         if not unit.gateway_role:
             raise UserError(
                 f"activate {unit.volume}: not a Ceph volume that gateways share",
-                fix=f"to serve a replicated volume here, run pairvol pair swap {unit.volume}",
+                fix=format_command("to serve a replicated volume here, run pairvol pair swap {}", unit.volume),
             )
 
     inactive = (unit.volume for unit in units if unit.gateway_role != "active")

@@ -10,6 +10,7 @@ from storage_model.protocol.pair_json import (
     sides_needing_force,
 )
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from storage_model.shell import format_command
 from target.api.advice import RESYNC, advise
 
 _HINTS_BY_VERB = {
@@ -29,24 +30,24 @@ _HINTS_BY_VERB = {
     ("resync", Refusal.IS_S_VOL): "; run this on the P-VOL's array, {peer}, or swap roles with -swaps",
     ("resync", Refusal.IS_P_VOL): "; run this on the S-VOL's array, {peer}, or swap roles with -swapp --peer",
     ("resync", Refusal.MIRRORING): (
-        "; there is nothing to copy. To change the primary site, run pairvol pair swap {name} --to SITE; to compare the"
-        " replicas, run pairvol volume verify {name}"
+        "; there is nothing to copy. To change the primary site, run pairvol pair swap {name:option} --to SITE;"
+        " to compare the replicas, run pairvol volume verify {name:option}"
     ),
     ("verify", Refusal.IS_S_VOL): "; run this at {peer}",
     ("takeover", Refusal.STALE): "; use --incomplete to promote it anyway",
-    ("takeover", Refusal.PEER_REACHABLE): "; run pairvol pair swap {name} instead",
+    ("takeover", Refusal.PEER_REACHABLE): "; run pairvol pair swap {name:option} instead",
     ("takeover", Refusal.PEER_UNREACHABLE): "; if it is lost, run pairvol pair takeover {group}",
 }
 _DEFAULT_HINTS = {
-    Refusal.NOT_PAIRED: "; create the pair with pairvol cci paircreate {cci_name}",
+    Refusal.NOT_PAIRED: "; create the pair with pairvol cci paircreate {cci_name:option}",
     Refusal.IS_P_VOL: "; run this at {peer_name}",
     Refusal.IS_S_VOL: "; run this at {peer_name}",
-    Refusal.ALREADY_PAIRED: "; to resume replication, run pairvol pair resync {name}",
+    Refusal.ALREADY_PAIRED: "; to resume replication, run pairvol pair resync {name:option}",
     Refusal.NOT_QUORUM: "; omit --owner",
-    Refusal.COPYING: "; wait for the copy with pairvol pair wait {name}",
-    Refusal.MIRRORING: "; suspend it with pairvol pair split {name}",
+    Refusal.COPYING: "; wait for the copy with pairvol pair wait {name:option}",
+    Refusal.MIRRORING: "; suspend it with pairvol pair split {name:option}",
     Refusal.EPOCH_CHANGED: "; check pairvol status, then retry",
-    Refusal.ALREADY_SUSPENDED: "; resume replication with pairvol pair resync {name}",
+    Refusal.ALREADY_SUSPENDED: "; resume replication with pairvol pair resync {name:option}",
     Refusal.NOT_CONFIGURED: "; both configurations need its [[pairs]] section",
     Refusal.OWNED: "; the primary moves when a host of the other site wins a RESERVE",
     Refusal.VOLUMES_DIFFER: "; see the array logs for the difference, and make both configurations match",
@@ -56,7 +57,7 @@ _DEFAULT_HINTS = {
     Refusal.RESERVED: "; release them from the hosts first (PERSISTENT RESERVE OUT, CLEAR)",
     Refusal.PEER_UNREACHABLE: "; check the replication link, then retry",
     Refusal.IN_DOUBT: "; it is resolved when the link is back up, so check the link, then retry",
-    Refusal.PEER_REACHABLE: "; to change the primary site, run pairvol pair swap {name}",
+    Refusal.PEER_REACHABLE: "; to change the primary site, run pairvol pair swap {name:option}",
     Refusal.GROUP_DIVIDED: "; pairvol status lists them; select each with --single, or with -d in pairvol cci",
     Refusal.NO_VOTE: "; check pairvol status, then retry",
     Refusal.NOT_ADMIN: "; use -a STATE_DIR on the array's machine, or add admin = true to its [[access]] rule",
@@ -115,13 +116,17 @@ def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus, name: s
     if verb == "verify" and refusal in _NEEDS_RESYNC_SOURCE:  # the pair may resync by itself, with no data discarded
         return "; verify it when it is in sync; see pairvol health"
 
-    cci_name = name or status.cci_selector
-    name = name or status.selector
     is_bad_source = verb == "resync" and refusal is Refusal.STALE and sides_needing_force(status)
     if refusal not in _NEEDS_RESYNC_SOURCE and not is_bad_source:
         hint = _HINTS_BY_VERB.get((verb, refusal), _DEFAULT_HINTS.get(refusal, ""))
-        peer = status.peer_site or status.peer_serial
-        return hint.format(peer=peer, peer_name=status.peer_name, name=name, cci_name=cci_name, group=status.group_name)
+        return format_command(
+            hint,
+            peer=status.peer_site or status.peer_serial,
+            peer_name=status.peer_name.split(),  # prose, which may have several words
+            name=name.split() or status.selector,
+            cci_name=name.split() or status.cci_selector,
+            group=status.group_name,
+        )
 
     # The operator must name the source of a resync.
     good = good_side(status)
@@ -134,7 +139,8 @@ def general_hint(refusal: Refusal | None) -> str:
     """Return the hint for a refusal of a command that does not concern a pair, or ""."""
     if refusal is None:
         return ""
-    return _DEFAULT_HINTS.get(refusal, "").format(name="NAME", group="NAME", cci_name="NAME", peer_name="the peer")
+    hint = _DEFAULT_HINTS.get(refusal, "")
+    return format_command(hint, name="NAME", group="NAME", cci_name="NAME", peer_name=("the", "peer"))
 
 
 def _link_down_hint(status: PairStatus) -> str:

@@ -10,6 +10,7 @@ from fnmatch import fnmatchcase
 from storage_model.errors import MAX_LISTED_NAMES, UserError
 from storage_model.nexus import ITNexus, is_full_name
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from storage_model.shell import format_command
 from target.api.commands.hosts import expand_short_name
 from target.api.commands.pair import PairUsage, ReplicaUsage
 from target.api.site_facts import QuorumHost, list_candidates
@@ -34,7 +35,7 @@ def resolve_owner(given: ITNexus, statuses: Sequence[PairStatus], usage: PairUsa
 
 
 def _format_choices(hosts: Sequence[QuorumHost]) -> str:
-    return " or ".join(f"--owner {name}" for name in list_candidates(hosts)[:MAX_LISTED_NAMES])
+    return " or ".join(format_command("--owner {}", name) for name in list_candidates(hosts)[:MAX_LISTED_NAMES])
 
 
 def _find_host(text: str, disk: PairStatus, hosts: Sequence[QuorumHost]) -> str:
@@ -50,10 +51,10 @@ def _find_host(text: str, disk: PairStatus, hosts: Sequence[QuorumHost]) -> str:
     site = disk.site or disk.serial
     if host is not None:
         problem = "that host has no shim" if host.is_near is None else f"that host's shim uses {disk.peer_name}"
-        fix = f"first run pairvol host set {name} --near {site}"
+        fix = format_command("first run pairvol host set {} --near {}", name, site)
     else:
         problem = f"no host of that name may write {disk.volume_name}"
-        fix = f"first run pairvol host add IQN --near {site} --group {disk.group_name}"
+        fix = format_command("first run pairvol host add IQN --near {} --group {}", site, disk.group_name)
         if any(each.is_pattern for each in hosts):
             fix = "give the full name of an initiator that the access rules admit"
     choices = _format_choices(hosts)

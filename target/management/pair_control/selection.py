@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from storage_model.errors import UnknownName, UserError, list_names, suggest_name
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import StatusFlag
+from storage_model.shell import format_command
 from target.api.array_report import ArrayReport, UnitReport
 from target.api.health_report import Health
 from target.catalog.groups import Groups, Member
@@ -58,7 +59,8 @@ async def find_selected(pairs: PairAccess, selection: Selection) -> list[PairUni
         groups = index_volumes((await pairs.report_array()).health)
         if name in groups.members or (name in groups.by_name and not selection.is_single):
             kind = "volume" if name in groups.members else "group"
-            fix = f"to replicate it, run pairvol volume set {name} --active-active or --active-passive"
+            command = format_command("pairvol volume set {} --active-active", name)
+            fix = f"to replicate it, run {command} or --active-passive"
             raise UserError(f"{kind} {name} is local", fix=fix) from None
         _check_not_a_site(units, name, selection.site_option)
         raise UnknownName(str(error), name) from None

@@ -13,6 +13,7 @@ from storage_model.nexus import ANY_ISID, ITNexus
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairControlOut
 from storage_model.protocol.pair_status import ImageState, PairStatus, StatusFlag
+from storage_model.shell import format_command
 from target.api.commands.pair import PairUsage
 from target.api.plan import Plan
 from target.management.pair_control.access import PairAccess, Reporter, refresh_status
@@ -60,7 +61,7 @@ def check_can_become_writable(units: list[PairUnit], option: str) -> None:
         is_read_only = status.state is PairState.PSUS and StatusFlag.S_VOL_WRITABLE not in status.flags
         if is_read_only and len(units) > 1:  # the array refuses a single pair, but skips it in a group
             problem = f"{name} is already split without {option}"
-            raise UserError(problem, fix=f"first run pairvol pair resync {status.selector}")
+            raise UserError(problem, fix=format_command("first run pairvol pair resync {:option}", status.selector))
 
 
 async def check_can_delete(pairs: PairAccess, units: list[PairUnit]) -> None:
@@ -79,7 +80,7 @@ async def check_can_delete(pairs: PairAccess, units: list[PairUnit]) -> None:
             if (replica := replicas.get(status.pair_name)) is not None and replica.is_half_copied:
                 raise UserError(
                     f"the data of volume {status.volume_name} at {site} is from a copy that never finished",
-                    fix=f"first restore it, or run pairvol volume accept {status.volume_name} there",
+                    fix=format_command("first restore it, or run pairvol volume accept {} there", status.volume_name),
                 )
 
 

@@ -33,6 +33,7 @@ from storage_model.pair.replica_state import DataState
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
+from storage_model.shell import format_command
 from storage_model.standards.scsi_sense import SenseKey
 from storage_model.volume import VolumeError
 from target.api.advice import Fix, advise
@@ -240,7 +241,7 @@ class Reconciler:
         elif volume.origin != origin:
             raise UserError(
                 f"{self._array.config.site_name} has another volume with this name",
-                fix=f"if its data is not needed, run pairvol volume remove {volume.name} there",
+                fix=format_command("if its data is not needed, run pairvol volume remove {} there", volume.name),
             )
 
         if (control := volume.control) is None:
@@ -263,10 +264,12 @@ class Reconciler:
         config = self._array.config
         is_target = creation.should_overwrite and creation.source != config.serial
         if is_target and volume.require().pending is not Pending.REPLACE:
+            remove = format_command("pairvol volume remove {}", volume.name)
+            keep = format_command("pairvol volume set {} --local", volume.name)
             raise UserError(
                 f"{config.site_name} has served its former replica since the command, so that is not overwritten",
-                fix=f"to discard its data, run pairvol volume remove {volume.name} there; to keep the volumes of both"
-                f" sites, run pairvol volume set {volume.name} --local at {config.peer_site_name}",
+                fix=f"to discard its data, run {remove} there; to keep the volumes of both sites, run {keep}"
+                f" at {config.peer_site_name}",
             )
 
     async def _create_pair(self, volume: SiteVolume, control: PairControl, creation: Creation) -> bool:

@@ -16,6 +16,7 @@ from pathlib import Path
 from storage_model.errors import UnknownName, UserError, suggest_name
 from storage_model.options.sizes import format_exact_size
 from storage_model.reservations.persistent import PersistentReservation
+from storage_model.shell import format_command
 from storage_model.snapshot import SnapshotState
 from storage_model.volume import VolumeError
 from target.array.array import Array
@@ -267,10 +268,16 @@ class SiteVolume:
                 raise UserError(f"volume {self.name} is being restored at {config.site_name}", fix="see pairvol health")
             if snapshot.state is SnapshotState.VALID and not may_lose:
                 verb = "delete" if snapshot.export is None else "unexport"
+                command = format_command(
+                    "pairvol snapshot {} {} {} --site {}",
+                    verb,
+                    snapshot.scope,
+                    snapshot.name,
+                    config.site or config.serial,
+                )
                 raise UserError(
                     f"volume {self.name} has snapshots at {config.site_name}",
-                    fix=f"delete them first, starting with: pairvol snapshot {verb} {snapshot.scope} {snapshot.name}"
-                    f" --site {config.site or config.serial}",
+                    fix=f"delete them first, starting with: {command}",
                 )
 
     def check_unreserved(self, dead_hosts: Collection[str]) -> None:

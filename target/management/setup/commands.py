@@ -14,6 +14,7 @@ from storage_model.errors import UserError
 from storage_model.options.address import ISCSI_PORT, Address, is_loopback
 from storage_model.options.token import JoinToken
 from storage_model.process.locations import SECRETS_DIRECTORY, SITE_RECORD_FILE, is_witness_dir
+from storage_model.shell import format_command
 from target.api.plan import Consent, Loss, Plan
 from target.api.prompt import confirm_plan
 from target.api.protocol import JsonObject
@@ -82,7 +83,10 @@ class PlannedSite:
             if self.setup != self.stored.setup:
                 raise UserError(problem, fix="stop it to change its name or addresses")
             option = "--store" if self.record.default_store != self.stored.default_store else "--http"
-            raise UserError(f"{problem} with another {option}", fix=f"omit it, or use pairvol site set {option}")
+            raise UserError(
+                f"{problem} with another {option}",
+                fix=format_command("omit it, or use pairvol site set {:option}", option),
+            )
 
         if self.setup.localize(self.setup.portals[0]) == self.setup.local_link_address:
             port = self.setup.local_link_address.port
@@ -237,7 +241,9 @@ def issue_token(state_dir: Path) -> JsonObject:
     setup = directory.load_record().setup
     if setup is not None and setup.peer is not None:
         peer = setup.peer.site
-        raise UserError(f"{peer} has already joined", fix=f"if that site is lost, run pairvol site replace {peer}")
+        raise UserError(
+            f"{peer} has already joined", fix=format_command("if that site is lost, run pairvol site replace {}", peer)
+        )
     if setup is None or directory.load_joins().pending_token:
         raise UserError(f"{state_dir} has no first site", fix="run pairvol site token where you ran pairvol init")
     token = directory.issue_token(setup)
@@ -331,10 +337,11 @@ def _explain_unused_replacement(site: PlannedSite, token: JoinToken, name: str) 
     """Return what has happened if a replacement token was given to the site that it was meant to replace."""
     if not token.is_replacement or site.joins.joined_with == digest(token.secret):
         return None
+    command = format_command("pairvol site replace {}", name)
     return (
-        f"This directory has the existing state of {name}, so nothing was replaced, and the token is used up. If its"
-        f" array starts, it resyncs with {token.issuer} as after any outage. To replace it instead, run pairvol site"
-        f" replace {name} at {token.issuer} again, and join with an empty --state-dir."
+        f"This directory has the existing state of {name}, so nothing was replaced, and the token is used up. If"
+        f" its array starts, it resyncs with {token.issuer} as after any outage. To replace it instead, run"
+        f" {command} at {token.issuer} again, and join with an empty --state-dir."
     )
 
 

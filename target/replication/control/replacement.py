@@ -21,6 +21,7 @@ from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, Refusal, Side
 from storage_model.pair.timeouts import REPLACEMENT_SEEN_SECONDS, REPLACEMENT_WAIT_SECONDS
 from storage_model.protocol.hello_frames import ANY_BLANK_ARRAY, Hello
+from storage_model.shell import format_command
 from storage_model.site_names import SiteNames
 from target.api.advice import RESYNC, Advice, advise
 from target.replication.control.control import PairControl
@@ -250,9 +251,8 @@ class Replacement:
     def _describe_retirement(self) -> str:
         if not (self._peer.controls or self._peer.offline_pairs):
             name = self._sites.peer_site or self._sites.peer_serial
-            return (
-                f"{self._sites.peer} has removed or replaced this site; to use it alone, run pairvol site remove {name}"
-            )
+            command = format_command("pairvol site remove {}", name)
+            return f"{self._sites.peer} has removed or replaced this site; to use it alone, run {command}"
         return (
             f"{self._sites.of(self._serials[1])} has replaced this array with a new one, so the replicas here are stale"
             " and reject host I/O; stop this array. To read its data under new WWIDs first, run"

@@ -8,6 +8,7 @@ from typing import Protocol
 from storage_model.nexus import ITNexus
 from storage_model.reservations.persistent import PersistentReservation
 from storage_model.reservations.unit import Exclusion, Reservation
+from storage_model.shell import format_command
 from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_mode import ALL_PAGES
 from target.scsi.unit.command_row import CommandRow, ReservationRule
@@ -84,10 +85,10 @@ class ConflictLog:
         if self._should_log(nexus):
             log.warning(
                 "LUN %d: RESERVATION CONFLICT for %s: a quorum disk can be reserved only through the host's shim;"
-                " pairvol host add %s prints the login, or see quorum-disk.md#hand-written-configurations",
+                " %s prints the login, or see quorum-disk.md#hand-written-configurations",
                 lun,
                 nexus,
-                nexus.initiator_name,
+                format_command("pairvol host add {}", nexus.initiator_name),
             )
 
     def _should_log(self, nexus: ITNexus) -> bool:

@@ -250,7 +250,7 @@ def test_name_selects_a_pair_or_a_group() -> None:
 
 def test_group_that_is_named_after_its_pair_is_selected_whole_and_advice_selects_the_pair() -> None:
     statuses = [replace(P_VOL, pair_name=name, group_name="db") for name in ("db", "log")]
-    assert mark_shared_names(statuses[:1])[0].selector == "db"
+    assert mark_shared_names(statuses[:1])[0].selector == ("db",)
     units = [PairUnit(lun, status) for lun, status in enumerate(mark_shared_names(statuses))]
     assert select_by_name(units, "db") == units
     assert select_by_name(units, "db", is_single=True) == units[:1]

@@ -6,6 +6,7 @@ import sys
 
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.errors import UserError
+from storage_model.shell import format_command
 from target.command_line.client import ScsiCommand, print_plan
 from target.command_line.connection import SiteRule
 from target.command_line.progress_view import ProgressView
@@ -101,7 +102,7 @@ def _confirm_forced_takeover(args: argparse.Namespace) -> None:
     if confirmation != name:
         raise UserError(
             f"takeover --force is not confirmed: {confirmation!r} is not {name}; nothing was changed",
-            fix=f"repeat it with --yes-i-know {name}",
+            fix=format_command("repeat it with --yes-i-know {}", name),
         )
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes, format_exact_size
+from storage_model.shell import format_command
 from target.api.command import DRY_RUN
 from target.api.commands.volumes import VOLUME_ADD, VolumeAddRequest, VolumeResult
 from target.api.plan import Loss, LossKind, Plan
@@ -102,8 +103,12 @@ async def _check_options(context: Context, request: VolumeAddRequest, source: Pa
     if request.file is None and (pool := context.record.default_store.pool):
         raise UserError(
             f"--from writes only files, and the default store of {context.site} is a Ceph pool",
-            fix=f"add --file PATH, or run qemu-img convert -O raw {source} rbd:{pool}/{request.name}, and replace"
-            f" --from with --rbd {pool}/{request.name}",
+            fix=format_command(
+                "add --file PATH, or run qemu-img convert -O raw {source} rbd:{image}, and replace"
+                " --from with --rbd {image}",
+                source=source,
+                image=f"{pool}/{request.name}",
+            ),
         )
     if request.file is not None and await access_store(Path(request.file), partial(is_taken, Path(request.file))):
         raise UserError(

@@ -19,6 +19,7 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.pair_status import PairStatus
+from storage_model.shell import format_command
 from target.api.commands.pair import UsageRequest
 from target.api.commands.stores import VOLUME_MOVE, VolumeMoveRequest, VolumeMoveResult
 from target.api.plan import Loss, LossKind, Plan, SpaceNeed
@@ -219,10 +220,11 @@ def _find_replica(config: ArrayConfig, name: str) -> tuple[VolumeConfig, PairCon
     if name in pairs:
         return volumes[pairs[name].volume], pairs[name]
     if name in volumes:
+        command = format_command("pairvol volume set {} --active-passive", name)
         raise UserError(
             f"volume {name} is not replicated, so it has no second copy to rebuild from",
-            fix=f"replicate it first with pairvol volume set {name} --active-passive, or move its store while the"
-            " array is stopped, and then give the new path with --file",
+            fix=f"replicate it first with {command}, or move its store while the array is stopped, and then give the"
+            " new path with --file",
         )
     raise UnknownName(f"{config.site_name} has no volume {name[:80]!r}{suggest_name(name, volumes)}", name)
 
@@ -271,7 +273,8 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
     # check_is_managed below raises for such a volume, with the edit that the operator must make.
     if not volume.is_managed:
         if volume.file is None:
-            volume.check_is_managed(f"name a new store there, restart, and run pairvol volume accept {volume.name}")
+            accept = format_command("pairvol volume accept {}", volume.name)
+            volume.check_is_managed(f"name a new store there, restart, and run {accept}")
         if store not in (None, old):
             volume.check_is_managed(_HAND_WRITTEN_FIX)
         store = old
@@ -331,7 +334,8 @@ def _require_status(context: Context, name: str, volume: VolumeConfig, control: 
     status = offline_status if control is None else control.status()
     if status is None or status.state is PairState.SMPL:
         raise UserError(
-            f"pair {name} has not been created, so there is no second copy", fix=f"run pairvol cci paircreate {name}"
+            f"pair {name} has not been created, so there is no second copy",
+            fix=format_command("run pairvol cci paircreate {}", name),
         )
     return status
 

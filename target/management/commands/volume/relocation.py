@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UserError
+from storage_model.shell import format_command
 from storage_model.volume import VolumeError
 from target.api.commands.configuration import POOL_PREFIX
 from target.api.commands.stores import VolumeMoveResult, is_url
@@ -122,7 +123,7 @@ async def _check_side_files_moved(old: Path, new: Path) -> None:
     except StoreUnresponsive:  # the volume stays offline if it lacks one
         return
     if left := sorted(at_old - at_new):
-        commands = " && ".join(f"mv {old}{suffix} {new}{suffix}" for suffix in left)
+        commands = " && ".join(format_command("mv {} {}", f"{old}{suffix}", f"{new}{suffix}") for suffix in left)
         raise UserError(f"the side files of {new} are still beside {old}", fix=f"run {commands}, and repeat this")
 
 

@@ -8,6 +8,7 @@ from dataclasses import replace
 from storage_model.errors import UnknownName, UserError, did_you_mean, suggest_name
 from storage_model.formats import Request
 from storage_model.pair.states import PairRole
+from storage_model.shell import format_command
 from target.api.commands.volumes import (
     VOLUME_REMOVE,
     RemovedStore,
@@ -173,7 +174,9 @@ async def check_disk(context: Context, request: VolumeRequest) -> None:
         if (volume := array.volumes.get(request.name)) is not None:  # an earlier removal may have hidden it
             await volume.check_responds()
     except StoreUnresponsive:
-        command = f"pairvol volume move {request.name} --site {array.config.site or array.config.serial}"
+        command = format_command(
+            "pairvol volume move {} --site {}", request.name, array.config.site or array.config.serial
+        )
         is_connected = array.peer is not None and array.peer.rpc is not None
         raise UserError(
             f"volume {request.name}: disk I/O is stalled at {context.site}, so its pair cannot be deleted",
@@ -254,7 +257,7 @@ async def _check_has_only_own_snapshots(store: RbdVolume) -> None:
     except TimeoutError:
         raise UserError(f"{store.name}: no response from Ceph", fix="check ceph status") from None
     if foreign := [name for name in names if not name.startswith(NAME_PREFIX)]:
-        fix = f"run rbd snap rm {store.image.name.spec}@{foreign[0]}, or omit --erase"
+        fix = format_command("run rbd snap rm {}@{}, or omit --erase", store.image.name.spec, foreign[0])
         raise UserError(f"{store.name} has snapshots that pairvol has not made", fix=fix)
 
 

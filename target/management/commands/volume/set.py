@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from storage_model.errors import UnknownName, UserError, suggest_name
 from storage_model.pair.states import PairRole, PairState
+from storage_model.shell import format_command
 from target.api.commands.hosts import WwidChanges
 from target.api.commands.volumes import VOLUME_SET, VolumeResult, VolumeSetRequest
 from target.api.plan import Loss, LossKind, Plan
@@ -178,10 +179,10 @@ def _needs_each_member(group: Group, mode: Mode | None) -> bool:
 async def _set_members(context: Context, group: Group, request: VolumeSetRequest) -> VolumeResult:
     """Change the volumes one by one, and keep them in ``group``. Return the first with a warning, or else the last."""
     if {Mode.ACTIVE_PASSIVE, Mode.ACTIVE_ACTIVE} <= {request.mode, *group.modes} and group.members[1:]:
+        command = format_command("pairvol volume set {} --local", group.name)
         raise UserError(
             f"the volumes of group {group.name} cannot change between active/active and active/passive together",
-            fix=f"run pairvol volume set {group.name} --local first, or move each to a new --group with the new mode:"
-            f" {', '.join(group.volumes)}",
+            fix=f"run {command} first, or move each to a new --group with the new mode: {', '.join(group.volumes)}",
         )
 
     # The quorum disk is first, because the others inherit its automatic failover.
@@ -301,8 +302,11 @@ def _check_source(site: InspectedSite, volume: VolumeSurvey, name: str) -> None:
         group = volume.settings.group
         raise UserError(
             f"volume {name} at {site.facts.name} is not the primary replica with all data",
-            fix=f"run the command at the other site, or first run pairvol pair swap {group} here (if that site is"
-            f" lost: pairvol pair takeover {group})",
+            fix=format_command(
+                "run the command at the other site, or first run pairvol pair swap {0} here (if that site is lost:"
+                " pairvol pair takeover {0})",
+                group,
+            ),
         )
 
     if volume.is_half_copied:  # only the pair records that, so backups would resume without it

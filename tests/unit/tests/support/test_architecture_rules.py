@@ -441,3 +441,20 @@ def test_public_docstring_without_its_error_is_reported(
 )
 def test_test_that_pytest_does_not_collect_is_rejected(path: str, text: str, is_collected: bool) -> None:
     assert len(messages(rules.every_test_is_collected, path, text)) == (0 if is_collected else 1)
+
+
+@pytest.mark.parametrize(
+    ("code", "count"),
+    [
+        ('f"first run pairvol host add {name}"', 1),
+        ('"multipath -a {wwid}".format(wwid=wwid)', 1),
+        ('log.warning("run pairvol host reattach %s", host)', 1),
+        ("shlex.quote(path)", 1),
+        ('format_command(f"{program} {{}}", path)', 1),
+        ('format_command("multipath -a {}", wwid)', 0),
+        ('f"run pairvol serve at {site}"', 0),
+        ('f"see pairvol health. Then start {site}"', 0),
+    ],
+)
+def test_command_with_an_unquoted_value_is_reported(code: str, count: int) -> None:
+    assert len(messages(rules.commands_are_quoted, "target/a.py", code)) == count
