@@ -1,5 +1,6 @@
 """Advised commands. Each is a request with the losses that it accepts, and becomes a command line only for printing."""
 
+import shlex
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Self
@@ -13,6 +14,8 @@ TAKEOVER = "pair takeover"
 
 _COMMANDS_ON_STORES = ("volume accept", "volume move", "volume remove", "volume set")
 """The commands that give up snapshots or a WWID only together with the data of a store."""
+_NOUNS_FROM_PEER = ("backup", "config", "host", "init", "site", "snapshot", "token", "volume", "witness")
+"""The commands that the peer may advise. ``run``, for example, would execute its arguments."""
 
 
 class AdvisedOption(Message, frozen=True):
@@ -110,3 +113,26 @@ def format_chain(requests: Iterable[Advice], advice_id: str = "") -> str:
     if advice_id:
         commands[0] += format_command(" --advice {}", advice_id)
     return " && ".join(commands)
+
+
+def rebuild_command(line: str) -> str:
+    """Split a command line from the peer into words, and quote those again.
+
+    Returns "" unless the line is a chain of management commands, as from :func:`format_chain`.
+    """
+    try:
+        words = shlex.split(line)
+    except ValueError:
+        return ""
+
+    commands: list[list[str]] = [[]]
+    for word in words:
+        if word == "&&":
+            commands.append([])
+        else:
+            commands[-1].append(word)
+
+    for command in commands:
+        if len(command) < 2 or command[0] != "pairvol" or command[1] not in _NOUNS_FROM_PEER:
+            return ""
+    return " && ".join(format_command("{:option}", command) for command in commands)

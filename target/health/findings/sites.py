@@ -1,13 +1,14 @@
 """The findings that concern a whole site: the link, the state directory, the witness, free space and certificates."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 
 from storage_model.errors import list_names
 from storage_model.options.sizes import format_bytes
 from storage_model.release import Release
 from storage_model.shell import format_command
 from storage_model.snapshot import compute_reserve_bytes
-from target.api.advice import Fix, advise
+from target.api.advice import Fix, advise, format_chain, rebuild_command
 from target.api.health_report import Finding, Kind, Level
 from target.api.plan import LossKind
 from target.api.site_facts import (
@@ -56,7 +57,7 @@ def check_site(site: SiteFacts) -> Iterator[Finding]:
         repairs = problem.decisions
         repairs += (Fix(f"To resolve that, run at {peer}", problem.peer_command),) if problem.peer_command else ()
         text = f"a change is pending at {name}"
-        yield Finding(Kind.NOT_APPLIED, problem.subject, text, problem.text, site=name, fixes=repairs)
+        yield Finding(Kind.NOT_APPLIED, problem.subject, text, problem.text, site=name, fixes=_rebuild(repairs))
 
     for message in site.orphans:
         yield Finding(Kind.OFFLINE, name, message, site=name)
@@ -69,6 +70,16 @@ def check_site(site: SiteFacts) -> Iterator[Finding]:
 
     if site.link is not None and site.link.settings_problem:
         yield Finding(Kind.LINK_SETTINGS, name, site.link.settings_problem, site=name)
+
+
+def _rebuild(fixes: Iterable[Fix]) -> tuple[Fix, ...]:
+    """Quote again the ``fixes`` in a site's facts, which may be the peer's. Omit any that is no management command."""
+    rebuilt = []
+    for fix in fixes:
+        line = format_chain(fix.requests) or fix.command
+        if command := rebuild_command(line):
+            rebuilt.append(replace(fix, command=command))
+    return tuple(rebuilt)
 
 
 def check_addresses(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
@@ -85,7 +96,7 @@ def check_addresses(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
                 level=Level.NO_SERVICE if refused else Level.AT_RISK,
                 site=site.name,
                 volumes=refused,
-                fixes=tuple(Fix(f"{condition}, at {site.name}", command) for condition, command in each.choices),
+                fixes=_rebuild(Fix(f"{condition}, at {site.name}", command) for condition, command in each.choices),
             )
 
 
@@ -97,7 +108,7 @@ def check_conflicts(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
     shared = [each for site in others for each in find_shared_luns(local, site)]
 
     for conflict in dict.fromkeys((*local.conflicts, *remote, *shared)):
-        fixes = tuple(Fix(*choice) for choice in conflict.choices)
+        fixes = _rebuild(Fix(*choice) for choice in conflict.choices)
         effect = "no snapshot or recovery point of it expires meanwhile" if conflict.held else ""
         if conflict.rule is InstallationRule.OVERRIDDEN:
             text = "both sites changed it while disconnected"

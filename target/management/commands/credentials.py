@@ -15,6 +15,7 @@ from storage_model.formats import Request
 from storage_model.options.secret import SecretSource
 from storage_model.process.locations import SECRETS_DIRECTORY
 from storage_model.shell import format_command
+from target.api.advice import rebuild_command
 from target.api.commands.credentials import (
     CREDENTIAL_LIST,
     CREDENTIAL_REVOKE,
@@ -42,7 +43,10 @@ async def list_credentials(context: Context, request: Request) -> CredentialList
     missing_site = None
     if context.array.peer is not None:
         try:
-            by_site[context.peer.site] = await context.peer.run(read_credentials, request)
+            by_site[context.peer.site] = [
+                replace(each, rotate=rebuild_command(each.rotate), revoke=rebuild_command(each.revoke))
+                for each in await context.peer.run(read_credentials, request)
+            ]
         except PeerUnavailable:
             missing_site = context.array.config.peer_site_name
 

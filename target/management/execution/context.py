@@ -96,10 +96,15 @@ class PeerSession:
             self._context.require_plan()
         reply = await self._call(step.name, request.as_json())
         try:
-            return from_json_value(step.result, reply.get("value"))
+            result = from_json_value(step.result, reply.get("value"))
         except ValueError as error:
             problem = f"{self.site} returned a malformed result of step {step.name}: {error}"
             raise UserError(problem, fix="upgrade both arrays to the same version") from None
+
+        if isinstance(result, Plan) and result.host_steps:  # no step has any, and root would paste them
+            problem = f"{self.site} returned shell commands in the result of step {step.name}"
+            raise UserError(problem, fix="upgrade both arrays to the same version")
+        return result
 
     async def _call(self, step: str, arguments: JsonObject) -> JsonObject:
         """Call a step at the peer, and return the reply. A timeout or a link loss raises PeerUnavailable."""

@@ -3,17 +3,19 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
 from storage_model.errors import UserError
 from storage_model.formats import Request
 from storage_model.protocol.link_frames import Frame
+from target.api.commands.credentials import CREDENTIAL_LIST, Credential, CredentialKind
+from target.api.plan import Plan
 from target.assembly.command_table import COMMANDS, PEER_STEPS
 from target.assembly.running_array import create_management
 from target.management.execution import jobs
-from target.management.execution.context import LOCK, STEP, UNLOCK, Step
+from target.management.execution.context import LOCK, STEP, UNLOCK, PeerSession, Step
 from target.management.execution.jobs import Job
 from target.management.services.command_service import ManagementService
 from target.replication.link.rpc import MAX_RUNNING_CALLS, RpcConnection, reject_call
@@ -139,3 +141,26 @@ async def test_cancellation_waits_until_the_job_has_left_the_lock(bench: Bench) 
         may_finish.set()
         await asyncio.wait([task])
     assert task.cancelled() and done == ["change"] and not context.jobs.running
+
+
+async def test_error_from_the_peer_is_one_line(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    handler = Mock(side_effect=UserError("db is busy\x1b[2J", fix="wait\nreboot"))
+    monkeypatch.setitem(PEER_STEPS, "read", Step("read", Request, int, handler, is_read_only=True))
+    with pytest.raises(UserError) as raised:
+        await bench.peer.call(STEP, {"step": "read", "arguments": {}})
+    assert str(raised.value).isprintable()
+
+
+async def test_plan_from_the_peer_with_shell_commands_is_rejected() -> None:
+    connection = Mock(call=AsyncMock(return_value={"value": Plan(host_steps=("reboot",)).as_json()}))
+    session = PeerSession("paris", connection, None, MagicMock())
+    with pytest.raises(UserError, match="paris returned shell commands"):
+        await session.run(Step("plan", Request, Plan, Mock(), is_read_only=True), Request())
+
+
+async def test_commands_for_credentials_of_the_peer_are_rebuilt() -> None:
+    credential = Credential(CredentialKind.HOST, "a", "", "reboot", "pairvol host remove a;reboot")
+    peer = Mock(site="paris", run=AsyncMock(return_value=[credential]))
+    context = Mock(site="berlin", run=AsyncMock(return_value=[]), peer=peer)
+    (listed,) = (await COMMANDS[CREDENTIAL_LIST.name].function(context, Request())).credentials
+    assert (listed.rotate, listed.revoke) == ("", "pairvol host remove 'a;reboot'")
