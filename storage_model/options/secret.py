@@ -80,6 +80,15 @@ def make_secret(data: bytes, where: str, what: str = "CHAP secret", minimum: int
     return Secret(value)
 
 
+def check_new_secret(text: str, what: str) -> None:
+    """Raise UserError unless ``text`` is printable, apart from a final line ending.
+
+    Only the commands that set a secret check this, so that an existing one still loads.
+    """
+    if not text.removesuffix("\n").removesuffix("\r").isprintable():
+        raise UserError(f"{what} has a control character", fix="give one line of printable text")
+
+
 def has_token(authorization: str, token: Secret) -> bool:
     """Return whether an HTTP Authorization header has ``token``, as a bearer token or any user's Basic password."""
     scheme, _, given = authorization.partition(" ")

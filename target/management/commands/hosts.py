@@ -16,7 +16,7 @@ from storage_model.errors import ErrorCode, UserError, suggest_name
 from storage_model.formats import Message, Request
 from storage_model.nexus import is_full_name, normalise_name
 from storage_model.options.address import peer_address, split_address
-from storage_model.options.secret import make_secret
+from storage_model.options.secret import check_new_secret, make_secret
 from storage_model.options.token import ShimToken
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name, name_shim
 from storage_model.shell import format_command
@@ -323,8 +323,10 @@ def _merge_settings(context: Context, before: Host | None, name: str, request: H
 
     def choose_account(given: Account | None, old: Account | None, user: str) -> Account:
         if given is not None:
-            secret = make_secret(given.secret.encode(), f"the secret of {given.user[:40]}").value.decode()
-            return Account(check_chap_user(given.user, "a CHAP user"), secret)
+            given_user = check_chap_user(given.user, "a CHAP user")
+            label = f"the secret of {given_user[:40]}"
+            check_new_secret(given.secret, label)
+            return Account(given_user, make_secret(given.secret.encode(), label).value.decode())
         if old is not None and not request.new_secret:
             return old
         return Account(user if old is None else old.user, secrets.token_urlsafe(_SECRET_BYTES))

@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from storage_model.errors import UserError
 from storage_model.formats import Request
+from storage_model.options.secret import check_new_secret
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter
 from target.api.commands.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult
@@ -41,6 +42,9 @@ class _TestRequest(Request, frozen=True):
 @handles(WITNESS_SET)
 async def set_witness(context: Context, request: WitnessSettings) -> WitnessResult:
     """Test the witness from both arrays, apply its settings, and wait until the pairs are protected."""
+    if request.password is not None:
+        check_new_secret(request.password, "the password of the witness")
+
     peer, _ = require_link(context)
     async with changing_catalog(context, needs_peer=True) as change:
         session = change.peer

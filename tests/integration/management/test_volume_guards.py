@@ -316,3 +316,33 @@ async def test_removal_does_not_advise_deleting_an_exported_snapshot(site: Site)
         open_volume(site.context, "db").check_snapshots(may_lose=False)  # as at a peer that was down
     with pytest.raises(UserError, match=f"host {HOST} loses the export of snapshot nightly"):
         await site.run("volume remove", name="db")
+
+
+@pytest.mark.parametrize("field", ["chap_account", "mutual_account"])
+@pytest.mark.parametrize("character", "\n\r\t\0\x1b\x7f\x9b")
+async def test_secret_with_a_control_character_is_refused(site: Site, field: str, character: str) -> None:
+    account = {field: {"user": "existing", "secret": f"existing{character}secret"}}
+    await site.run("host add", name=HOST)
+    for command in ("host add", "host set"):
+        with pytest.raises(UserError, match="has a control character"):
+            await site.run(command, name=HOST, **account)
+
+
+async def test_witness_password_with_a_control_character_is_refused(site: Site) -> None:
+    with pytest.raises(UserError, match="has a control character"):
+        await site.run("witness set", endpoints=["http://127.0.0.1:1"], user="me", password="two\nlines\n")
+
+
+@pytest.mark.parametrize("ending", ["\n", "\r\n"])
+async def test_final_line_ending_of_a_secret_is_ignored(site: Site, ending: str) -> None:
+    result = await site.run("host add", name=HOST, chap_account={"user": "me", "secret": f"existing secret{ending}"})
+    assert result["chap"]["secret"] == "existing secret"
+
+
+async def test_stored_secret_with_a_control_character_still_loads(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    account = {"user": "existing", "secret": "existing\tsecret"}
+    with monkeypatch.context() as previous_release:
+        previous_release.setattr("target.management.commands.hosts.check_new_secret", lambda *_: None)
+        await site.run("host add", name=HOST, chap_account=account)
+    await site.restart()
+    assert (await site.run("host set", name=HOST, volumes=["db"]))["chap"] == account
