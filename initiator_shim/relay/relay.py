@@ -112,6 +112,7 @@ class Relay:
         self.login_status = int(LoginStatus.SUCCESS)
         """The status of the array's latest Login Response."""
         self._has_login_started = False
+        self._is_awaiting_login_response = False
         self._login_response_bhs = b""  # the header of the final Login Response
 
         self._host_scanner = PduScanner(_LOGIN_SEGMENT_LENGTH)
@@ -225,6 +226,10 @@ class Relay:
         """Forward an intercepted PDU of the host. Track RESERVE commands and their aborts, and rewrite text keys."""
         self._check_digest(raw)
 
+        # The array's acceptance of a login authenticates only the keys that it has seen, so no others may be tracked.
+        if self.in_login and (raw.opcode != Opcode.LOGIN_REQUEST or self._is_awaiting_login_response):
+            raise RemoteProtocolError("a login allows only one Login Request at a time", _PROTOCOL_ERROR)
+
         match raw.opcode:
             case Opcode.SCSI_COMMAND:
                 self._track_command(raw)
@@ -273,6 +278,7 @@ class Relay:
         return [*self._reserves.values(), *([self._held_reserve] if self._held_reserve else [])]
 
     def _relay_login_request(self, raw: RawPdu, events: list[Event]) -> RawPdu:
+        self._is_awaiting_login_response = True
         self._isid = raw.bhs[8:14]
         relayed = self._rewrite_text(raw, self._host_text, _LOGIN_SEGMENT_LENGTH)
         if not self._has_login_started:
@@ -382,6 +388,7 @@ class Relay:
         return events
 
     def _relay_login_response(self, raw: RawPdu, events: list[Event]) -> tuple[RawPdu, bool]:
+        self._is_awaiting_login_response = False
         status = self.login_status = int.from_bytes(raw.bhs[36:38])
         relayed = self._rewrite_text(raw, self._array_text, _LOGIN_SEGMENT_LENGTH)
         if status >> 8 == LoginStatus.TARGET_MOVED_TEMPORARILY >> 8 and self._login.redirected_to:

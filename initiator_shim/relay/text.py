@@ -167,8 +167,8 @@ class LoginTracker:
                 self.initiator_name = value
             case "TargetName" if host:
                 self.target_name = value
-            case "SessionType" if host:
-                self.is_discovery = value == "Discovery"
+            case "SessionType" if host and value == "Discovery":
+                self.is_discovery = True
             case "CHAP_N" if host:
                 self.chap_user = value
             case "HeaderDigest" | "DataDigest":

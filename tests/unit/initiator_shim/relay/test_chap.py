@@ -32,6 +32,7 @@ class RelayedLogin:
     def from_host(self, text: bytes, cont: bool = False) -> bytes:
         request = LoginRequestPdu(csg=Stage.SECURITY_NEGOTIATION, cont=cont, data=text)
         self.relay.receive_from_host(b"".join(bytes(part) for part in encode_pdu(request)))
+        self.from_array(b"")  # a host must wait for this before its next request
         return _text(self._at_array, self.relay.data_to_array())
 
     def from_array(self, text: bytes, cont: bool = False) -> bytes:

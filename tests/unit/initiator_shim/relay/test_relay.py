@@ -8,6 +8,7 @@ from storage_model.nexus import ITNexus
 from storage_model.standards.iscsi_codes import LoginStatus, Opcode, lun_to_bytes
 from storage_model.standards.iscsi_pdu import (
     DataInPdu,
+    LoginRequestPdu,
     LogoutRequestPdu,
     LogoutResponsePdu,
     NopInPdu,
@@ -117,7 +118,10 @@ def test_key_split_across_continued_pdus_is_still_capped() -> None:
     bench = Bench()
     first = login_request({}, data=b"InitiatorName=" + HOST_NAME.encode() + b"\0MaxConn", cont=True, transit=False)
     second = login_request({}, data=b"ections=4\0TargetName=" + TARGET.encode() + b"\0")
-    whole = b"".join(bytes(pdu.data) for pdu in bench.host_sends(first, second))
+    relayed = bench.host_sends(first)
+    bench.array_sends(login_response({}, transit=False))
+    relayed += bench.host_sends(second)
+    whole = b"".join(bytes(pdu.data) for pdu in relayed)
     assert parse_pairs(whole) == [("InitiatorName", HOST_NAME), ("MaxConnections", "1"), ("TargetName", TARGET)]
     assert bench.relay.target_name == TARGET
 
@@ -455,3 +459,14 @@ def test_logout_is_not_complete_until_the_held_reserve_is_released(bench: Bench)
     assert not bench.relay.is_logged_out
     bench.decide(7, won=False)
     assert bench.relay.is_logged_out
+
+
+@pytest.mark.parametrize("request_type", [TextRequestPdu, LoginRequestPdu])
+def test_request_that_overtakes_the_login_response_is_refused(
+    request_type: type[TextRequestPdu | LoginRequestPdu],
+) -> None:
+    bench = Bench()
+    bench.host_sends(login_request({"InitiatorName": HOST_NAME, "SessionType": "Discovery"}))
+    with pytest.raises(RemoteProtocolError, match="one Login Request at a time"):
+        bench.host_sends(request_type(itt=2, data=format_text({"InitiatorName": "another"})))
+    assert bench.relay.initiator_name == HOST_NAME
