@@ -87,3 +87,9 @@ class RateLimitedLog:
         if suppressed:
             self._log.warning("log rate limit: %d messages similar to the next were suppressed", suppressed)
         return suppressed is not None
+
+
+def limit_library_log(log: logging.Logger) -> None:
+    """Limit the rate of a library's logger, in which a client may be able to provoke a traceback per request."""
+    limit = LogRateLimit(burst=10, per_second=1 / 30)
+    log.addFilter(lambda record: limit.try_acquire(record.created) is not None)

@@ -5,6 +5,7 @@ import os
 import socket
 
 from storage_model.errors import UserError
+from storage_model.process.log_rate_limit import limit_library_log
 
 _SYSLOG_PRIORITIES = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2}
 """The syslog priorities, which the journal parses from a ``<N>`` line prefix (sd-daemon(3))."""
@@ -35,6 +36,7 @@ def configure_logging(level: str, *, always: logging.Logger | None = None) -> No
     plain = "%(levelname)s %(name)s: %(message)s"
     handler.setFormatter(_JournalFormatter(plain) if _is_journal(2) else logging.Formatter(f"%(asctime)s {plain}"))
     logging.basicConfig(level=level.upper(), handlers=[handler])
+    limit_library_log(logging.getLogger("asyncio"))
 
     if always is not None and not always.handlers:
         unfiltered = logging.StreamHandler()

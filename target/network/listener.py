@@ -204,10 +204,11 @@ class Listener:
             raise ConnectionAbortedError
 
         reader = asyncio.StreamReader(self._buffer_bytes)
-        protocol = asyncio.StreamReaderProtocol(reader)
         if (context := self._get_context()) is None:
+            protocol = asyncio.StreamReaderProtocol(reader)
             transport.set_protocol(protocol)
         else:
+            protocol = _TlsReaderProtocol(reader)
             transport = await loop.start_tls(transport, protocol, context, server_side=True)
             if transport is None or transport.is_closing():
                 raise ConnectionAbortedError
@@ -224,6 +225,14 @@ class Listener:
 def _add_to_pool(pool: EvictingPool[_Connection], connection: _Connection) -> None:
     if (evicted := pool.add(connection.host, connection)) is not None:
         evicted.abort()
+
+
+class _TlsReaderProtocol(asyncio.StreamReaderProtocol):
+    """A protocol that never asks for a half-close, about which asyncio would warn before ``connection_made``."""
+
+    def eof_received(self) -> bool:
+        super().eof_received()
+        return False
 
 
 class _Detach(asyncio.Protocol):

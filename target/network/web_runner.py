@@ -9,27 +9,19 @@ from aiohttp.http import HttpProcessingError
 
 from storage_model.process.connection_limits import EvictingPool
 from storage_model.process.input_throttle import InputThrottle
-from storage_model.process.log_rate_limit import LogRateLimit
+from storage_model.process.log_rate_limit import limit_library_log
 from storage_model.process.tcp import HTTP_CONNECTION_LIMITS, get_remote_host
 
 
-class _ErrorFilter(logging.Filter):
-    """The filter for aiohttp's log, to which any client can add a traceback per request."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._limit = LogRateLimit(burst=10, per_second=1 / 30)
-
-    def filter(self, record: logging.LogRecord) -> bool:
-        # The parser's error quotes the request, which may have the password. The client gets it with status 400.
-        error = record.exc_info[1] if record.exc_info else None
-        if isinstance(error, HttpProcessingError | web.RequestPayloadError):
-            return False
-        return self._limit.try_acquire(record.created) is not None
+def _is_server_error(record: logging.LogRecord) -> bool:
+    """Return False for a malformed request, whose error may quote the password. The client gets status 400."""
+    error = record.exc_info[1] if record.exc_info else None
+    return not isinstance(error, HttpProcessingError | web.RequestPayloadError)
 
 
 log = logging.getLogger("pairvol.http")
-log.addFilter(_ErrorFilter())
+log.addFilter(_is_server_error)
+limit_library_log(log)
 
 
 class WebRunner(web.AppRunner):
@@ -40,8 +32,11 @@ class WebRunner(web.AppRunner):
     """
 
     def __init__(self, application: web.Application, **options: Any) -> None:
-        # Decompression would multiply the work per byte of throttled input.
-        super().__init__(application, logger=log, access_log=None, auto_decompress=False, **options)
+        # Decompression would multiply the work per byte of throttled input. A handler that outlived its client would
+        # escape the limit on connections.
+        super().__init__(
+            application, logger=log, access_log=None, auto_decompress=False, handler_cancellation=True, **options
+        )
         self._pool = EvictingPool[asyncio.Transport](*HTTP_CONNECTION_LIMITS)
         self._throttle = InputThrottle()
 

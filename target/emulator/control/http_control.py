@@ -73,8 +73,7 @@ async def serving_http_control(
     )
     application.add_routes(routes)
 
-    # Handlers are cancelled with their clients, because a wait for the hits of a fault has no timeout of its own.
-    runner = WebRunner(application, handler_cancellation=True, shutdown_timeout=0.1)
+    runner = WebRunner(application, shutdown_timeout=0.1)
     await runner.setup()
 
     try:

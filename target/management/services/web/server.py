@@ -28,6 +28,8 @@ log = logging.getLogger("pairvol.web")
 
 MAX_EVENTS = 200
 """The number of latest events in ``/status.json``."""
+_MAX_RUNNING_HANDLERS = 8
+"""The requests that compete with health and the management commands for the turns of reports."""
 _PEER_TIMEOUT_SECONDS = 1.0
 """Time limit for fetching the peer's status. After a timeout, the page shows local information only."""
 _PEER_CACHE_SECONDS = 0.8
@@ -60,6 +62,7 @@ class WebServer:
         self._array = array
         self._query_peer = query_peer
         self._peer_lock = asyncio.Lock()
+        self._handlers = asyncio.Semaphore(_MAX_RUNNING_HANDLERS)
         self._peer_status: Any = None
         self._peer_status_expiry = 0.0
         self._peer_url = peer_url.rstrip("/")
@@ -125,8 +128,10 @@ class WebServer:
         # Every request is short, so even a client with the password stays throttled.
         response: web.StreamResponse | None = self._refuse(request)
         if response is None:
-            await self._array.report_turns.take()  # on loopback, any user can request reports without a password
-            response = await handler(request)
+            # On loopback, any user can request reports without a password.
+            async with self._handlers:
+                await self._array.report_turns.take()
+                response = await handler(request)
         else:
             response.force_close()  # discards any pipelined requests
         response.headers.update(_HEADERS)
