@@ -1,11 +1,7 @@
 """The actions of the Pacemaker resource agent ``ocf:pairvol:quorum`` (OCF Resource Agent API 1.1). [IO]
 
-``start`` leaves a process behind, the defender, which renews the quorum disk. The monitor action cannot do that,
-because Pacemaker delays it under load and suspends it in maintenance mode. The resource is started as long as its
-state file exists. That file has the defender's pid and the node's reservation key, and the defender holds its lock.
-
-The state file also lists the paths that have the key. All others are kept out of their multipath maps, because
-dm-multipath does not retry a write that gets RESERVATION CONFLICT. The monitor action registers and adds them.
+``start`` wins the quorum disk, fences the other nodes, and leaves the ``defender`` behind. ``monitor`` only reads that
+process's verdict. It sends no SCSI command, so an array that holds commands cannot delay the report of a loss.
 """
 
 import contextlib
@@ -13,22 +9,22 @@ import fcntl
 import os
 import signal
 import sys
-from collections.abc import Mapping
+import time
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import NamedTuple, NoReturn
+from typing import NoReturn
 
-from initiator_shim.resource_agent import linux, ownership
-from initiator_shim.resource_agent.linux import LinuxDisk
-from initiator_shim.resource_agent.ocf import Agent, ExitStatus, fail, is_defended
+from initiator_shim.resource_agent import defender, group, journal, ownership
+from initiator_shim.resource_agent.linux import MultipathMap
+from initiator_shim.resource_agent.ocf import Agent, ExitStatus, InvalidParameter
 from initiator_shim.resource_agent.ownership import DiskError, NotOwner
+from initiator_shim.resource_agent.state import StateFile, is_locked
+from initiator_shim.resource_agent.upkeep import NOT_ATTACHED, Upkeep
+from initiator_shim.resource_agent.volume import Volume
 
-
-class State(NamedTuple):
-    """The contents of the state file."""
-
-    defender_pid: int
-    key: int
-    registered_nexuses: list[str]
+_STOP_CLEANUP_SECONDS = 30.0
+"""The time after which a stop adds no more paths. Without STONITH, a stop that times out needs an operator."""
+_UDEV_PROBE_SECONDS = 10.0
 
 
 class Quorum(Agent):
@@ -36,156 +32,195 @@ class Quorum(Agent):
 
     def __init__(self, environment: Mapping[str, str]) -> None:
         super().__init__("quorum", environment)
-        self._maps = [Path(name) for name in environment.get("OCF_RESKEY_data", "").split()]
-
-    def validate(self) -> ExitStatus:
-        if status := super().validate():
-            return status
-        if {each.parent for each in self._maps} != {Path("/dev/mapper")}:
-            return fail(ExitStatus.ERR_CONFIGURED, "set data to /dev/mapper/WWID of each data volume")
-        return ExitStatus.SUCCESS
+        self._state = StateFile(self._state_path)
+        self._listed_maps = [MultipathMap(Path(name)) for name in environment.get("OCF_RESKEY_data", "").split()]
 
     def start(self) -> ExitStatus:
-        """Win the quorum disk, and fence all other nodes from the data volumes."""
-        if status := self.validate():
-            return status
+        """Win the quorum disk, and fence all other nodes from the data volumes. Raises NotOwner or DiskError."""
+        self._check_parameters()
         # The resource is already started. If this node has lost the quorum disk since, it must not register its key
         # again before Pacemaker has stopped it.
-        if self._state.exists():
+        if self._state.path.exists():
             return self.monitor()
-
-        volumes = [linux.find_paths(multipath_map, self._quorum) for multipath_map in self._maps]
-        for multipath_map in self._maps:
-            linux.check_unused(multipath_map)  # writes queued before a fence must not regain access
-
-        key = int.from_bytes(os.urandom(8)) or 1  # a reservation key of 0 would unregister
-        ownership.win(self._quorum, volumes)
-        self._start_defender(key)  # a process that keeps renewing the reservation of the quorum disk
+        if self._tenure.is_defended:
+            raise DiskError("another resource on this node has this quorum disk; give each service its own group")
 
         try:
-            for multipath_map, volume in zip(self._maps, volumes, strict=True):
-                registered = ownership.acquire(self._quorum, volume, key)
-                self._save_registered([disk for disk in linux.list_disks(multipath_map) if disk in registered])
-            self._remove_unregistered_paths()
-        except (NotOwner, DiskError):
+            self._take_over(self._prepare_volumes())
+        except (NotOwner, DiskError, OSError):
             self.stop()
+            self._tenure.record_stop()
+            self._tenure.record_loss()  # the next attempt then begins with ocf:pairvol:challenge
             raise
-
-        for multipath_map in self._maps:
-            linux.set_queueing(multipath_map, is_enabled=True)
         return ExitStatus.SUCCESS
 
     def monitor(self) -> ExitStatus:
-        """Check that this node is still the owner. If it is not, fail its queued I/O, so that it can unmount."""
-        if not self._state.exists():
+        """Raise NotOwner unless this node is still the owner."""
+        if not self._state.path.exists():
             return ExitStatus.NOT_RUNNING
 
-        try:
-            self._check_ownership()
-        except NotOwner:
-            for multipath_map in self._maps:
-                linux.set_queueing(multipath_map, is_enabled=False)
-            raise
-
-        try:
-            self._remove_unregistered_paths()
-            self._register_returning_paths()
-        except (DiskError, OSError) as error:
-            self._warn(f"cannot register a returning path: {error}; continuing without it")
+        if not self._tenure.is_lost:
+            self._check_defender()
+        if self._tenure.is_lost:
+            raise NotOwner("this node no longer renews the quorum disk; see journalctl -t pairvol-quorum")
         return ExitStatus.SUCCESS
 
     def stop(self) -> ExitStatus:
         """Stop renewing the quorum disk, and release it if it is reachable."""
-        if is_defended(self._state):
-            os.kill(self._read_state().defender_pid, signal.SIGKILL)
-            with self._state.open() as state:
-                fcntl.flock(state, fcntl.LOCK_SH)  # the last RESERVE must not follow the RELEASE
-            self._release()
-        self._state.unlink(missing_ok=True)
+        if not self._state.path.exists():
+            return ExitStatus.SUCCESS
 
-        for multipath_map in self._maps:
-            with contextlib.suppress(DiskError):
-                # A removed path may have a key that this node registered after it was fenced.
-                linux.check_unused(multipath_map)
-                for disk in linux.list_disks(multipath_map):
-                    linux.add_to_map(disk)
+        deadline = time.monotonic() + _STOP_CLEANUP_SECONDS
+        if is_locked(self._state.path):
+            self._kill_defender()
+            if not self._tenure.is_lost:
+                self._release()
+
+        for multipath_map in self._list_acquired_maps():
+            with contextlib.suppress(DiskError, OSError):  # the next defender adds a path that is still missing
+                for disk in multipath_map.list_disks():
+                    if not disk.is_in_map and time.monotonic() < deadline:
+                        multipath_map.check_closed()  # this node may have registered the path after it was fenced
+                        multipath_map.add_path(disk)
+
+        self._tenure.record_stop()
+        self._state.path.unlink()
         return ExitStatus.SUCCESS
 
-    def _check_ownership(self) -> None:
-        if not is_defended(self._state):
-            raise NotOwner("this node no longer renews the quorum disk; see journalctl -t pairvol-quorum")
-        key = self._read_state().key
-        for each in self._maps:
+    def _check_parameters(self) -> None:
+        super()._check_parameters()
+        if self._group and self._listed_maps:
+            raise InvalidParameter("remove the parameter data, which group replaces")
+        if not self._group and {each.path.parent for each in self._listed_maps} != {Path("/dev/mapper")}:
+            raise InvalidParameter("replace lun and data with group, or set data to /dev/mapper/WWID of each volume")
+
+    def _list_obstacles(self) -> Iterator[str]:
+        for name, volume in self._list_volumes().items():
+            if volume is None:
+                yield f"{name}: {NOT_ATTACHED}"
+                continue
+
+            if volume.map.has_reservation_key:
+                yield f"{name}: remove reservation_key from multipath's settings, because it can undo the fencing"
             try:
-                ownership.fence_others(self._quorum, linux.find_paths(each, self._quorum), key)
+                volume.find_paths()
+                if not self._tenure.is_defended:
+                    volume.map.check_closed()
             except DiskError as error:
-                if not self._has_key_at_primary(each):
-                    self._warn(f"cannot check the keys of {each}: {self._explain(error)}; continuing")
+                yield f"{name}: {error}"
 
-    def _has_key_at_primary(self, multipath_map: Path) -> bool:
-        """Return True if this node can write to a data volume on any path. Raises NotOwner if it has been fenced."""
-        try:
-            state = self._read_state()
-            disks = linux.list_disks(multipath_map)
-            paths = [disk for disk in disks if disk.nexus in state.registered_nexuses and disk.is_online]
-        except (DiskError, OSError, ValueError):  # a disk has just disappeared, or the start has not saved its state
-            return False
-        return ownership.has_key_at_primary(str(multipath_map), paths, state.key)
+    def _list_volumes(self) -> dict[str, Volume | None]:
+        members: group.Members = {str(each.path): each for each in self._listed_maps}
+        if self._group:
+            members = group.list_members(self._shim, self._group, self._lun)
 
-    def _list_unregistered(self, multipath_map: Path) -> list[LinuxDisk]:
-        """Return the paths that lack the key, except that through the shim, which only a start may register."""
-        registered = self._read_state().registered_nexuses
-        shim_path = linux.find_paths(multipath_map, self._quorum).shim_path
-        return [disk for disk in linux.list_disks(multipath_map) if disk != shim_path and disk.nexus not in registered]
+        volumes: dict[str, Volume | None] = dict.fromkeys(members)
+        for name, multipath_map in members.items():
+            if multipath_map is not None:
+                volumes[name] = Volume(name, multipath_map, self._quorum, self._state)
+        return volumes
 
-    def _remove_unregistered_paths(self) -> None:
-        for each in self._maps:
-            for disk in self._list_unregistered(each):
-                linux.remove_from_map(disk)
+    def _list_acquired_maps(self) -> list[MultipathMap]:
+        return self._listed_maps or self._state.read().maps
 
-    def _register_returning_paths(self) -> None:
-        """Register the paths that are online. The first error ends this, because each can take many seconds."""
-        key = self._read_state().key
-        for each in self._maps:
-            for disk in self._list_unregistered(each):
-                if not disk.is_online:
-                    continue
+    def _prepare_volumes(self) -> list[Volume]:
+        """Return the attached volumes, without the mappings that udev has put on them. Raises DiskError."""
+        members = self._list_volumes()
+        volumes = [volume for volume in members.values() if volume is not None]
+        if not members:
+            raise DiskError(f"this node has no data volume of the group {self._group}; see pairvol host list")
 
-                with linux.hold_unused(disk.path):  # not even a reconfigured multipathd can use the path meanwhile
-                    ownership.register_returning_path(self._quorum, linux.find_paths(each, self._quorum), disk, key)
-                linux.add_to_map(disk)
-                if disk.is_in_map:  # otherwise the next monitor action tries again
-                    self._save_registered([disk])
+        # A missing volume is only logged, because the service may not use it yet. But it must be impossible to mount.
+        for name, volume in members.items():
+            if volume is None and (not volumes or Path("/dev/pairvol", name).exists()):
+                raise DiskError(f"{name}: {NOT_ATTACHED}")
 
-    def _start_defender(self, key: int) -> None:
-        with self._state.open("w") as state:
-            fcntl.flock(state, fcntl.LOCK_EX)
+        for volume in volumes:
+            volume.map.check_unused()  # writes queued before a fence must not regain access
+            volume.map.check_closed(_UDEV_PROBE_SECONDS)
+        for volume in volumes:
+            volume.remove_holders()
+        return volumes
+
+    def _take_over(self, volumes: list[Volume]) -> None:
+        ownership.win(self._quorum, [volume.find_paths() for volume in volumes])
+        self._tenure.record_win()
+        self._start_defender(Upkeep(volumes, self._list_volumes, self._state))
+
+        for volume in volumes:
+            volume.acquire()
+        for volume in volumes:
+            volume.follow_growth()
+            volume.remove_holders()  # each reload of the map can make udev create them again
+            volume.map.map_partitions()
+
+        self._state.save_start()
+        journal.info(f"started; only this node can write: {', '.join(volume.name for volume in volumes)}")
+
+    def _start_defender(self, upkeep: Upkeep) -> None:
+        key = int.from_bytes(os.urandom(8)) or 1  # a reservation key of 0 would unregister
+        with self._state.path.open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
             pid = os.fork()
             if pid == 0:
-                self._defend()
-            state.write(f"{pid} {key:#x}\n")
+                self._defend(upkeep)
+
+        try:
+            self._state.save_defender(pid, key)
+        except OSError:  # nothing could stop a defender whose pid is not saved
+            os.kill(pid, signal.SIGKILL)
+            os.waitpid(pid, 0)
+            raise
         os.setpgid(pid, pid)  # until its pid is saved, Pacemaker's timeout must kill the defender too
 
-    def _defend(self) -> NoReturn:
+    def _defend(self, upkeep: Upkeep) -> NoReturn:
         try:
             null = os.open(os.devnull, os.O_RDWR)
             for stream in (sys.stdin, sys.stdout, sys.stderr):
                 os.dup2(null, stream.fileno())
-            fcntl.flock(os.open(self._disk_lock, os.O_CREAT, 0o600), fcntl.LOCK_SH)
-            ownership.defend(self._quorum, lambda: all(map(self._has_key_at_primary, self._maps)), self._warn)
+            self._tenure.lock_until_exit()
+            raise defender.defend(self._quorum, upkeep)
         except (NotOwner, DiskError) as error:
-            cause = self._explain(error)
-            self._warn(f"cannot renew the quorum disk: {cause}; Pacemaker will stop the resources of this node")
+            self._give_up(self._explain(error))
+        except Exception as error:  # the standard error is closed, so this is the only report
+            self._give_up(f"internal error: {error!r}")
         finally:
             os._exit(1)
 
-    def _read_state(self) -> State:
-        pid, key, *nexuses = self._state.read_text().split()
-        return State(int(pid), int(key, 16), nexuses)
+    def _check_defender(self) -> None:
+        state = self._state.read()
+        if not is_locked(self._state.path):
+            self._give_up("the process that renews the quorum disk was killed")
+        elif state.is_from_0_4:
+            self._do_upkeep_for_0_4()
+        elif not state.has_started:
+            self._give_up("the start was killed before it had fenced the other nodes")
 
-    def _save_registered(self, disks: list[LinuxDisk]) -> None:
-        with self._state.open("a") as state:
-            state.writelines(f"{disk.nexus}\n" for disk in disks)
+    def _do_upkeep_for_0_4(self) -> None:
+        for volume in filter(None, self._list_volumes().values()):
+            try:
+                volume.remove_unregistered_paths()
+                volume.fence_others()
+                volume.register_returning_paths()
+            except NotOwner as error:
+                self._give_up(str(error))
+                return
+            except (DiskError, OSError) as error:
+                journal.warn(f"{volume.name}: cannot check its keys and paths: {error}; retrying")
+
+    def _kill_defender(self) -> None:
+        if pid := self._state.read().defender_pid:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(pid, signal.SIGKILL)
+        with self._state.path.open() as lock:
+            fcntl.flock(lock, fcntl.LOCK_SH)  # the last RESERVE must not follow the RELEASE
+
+    def _give_up(self, cause: str) -> None:
+        """Make both agents report the loss, and fail the queued I/O, so that the node can unmount."""
+        journal.warn(f"giving up the quorum disk: {cause}; Pacemaker will stop the resources of this node")
+        self._tenure.record_loss()
+        for multipath_map in self._list_acquired_maps():
+            multipath_map.set_queueing(is_enabled=False)
 
 
 def main() -> ExitStatus:

@@ -11,29 +11,39 @@ import os
 import sys
 
 from initiator_shim.resource_agent import ownership
-from initiator_shim.resource_agent.ocf import Agent, ExitStatus, is_defended
+from initiator_shim.resource_agent.ocf import Agent, ExitStatus
+from initiator_shim.resource_agent.ownership import NotOwner
 
 
 class Challenge(Agent):
-    """The record that this node has won the quorum disk once."""
+    """The record that this node has won the quorum disk, and has not lost it since."""
 
     def start(self) -> ExitStatus:
-        """Win the quorum disk, unless this node is already defending it."""
-        if status := self.validate():
-            return status
-        if not (self._state.exists() or is_defended(self._disk_lock)):
+        """Win the quorum disk, unless this node is already defending it. Raises NotOwner or DiskError."""
+        # A busy Pacemaker runs one action at a time, so an attempt at an isolated array would delay that stop.
+        if self._tenure.needs_stop:
+            raise NotOwner("this node has given up the quorum disk, and must stop its service first")
+
+        has_won = self._state_path.exists() and not self._tenure.is_lost
+        if not (has_won or self._tenure.is_defended):
             ownership.win(self._quorum, [])
-        self._state.touch()
+            self._tenure.record_win()
+        self._state_path.touch()
         return ExitStatus.SUCCESS
 
     def monitor(self) -> ExitStatus:
-        return ExitStatus.SUCCESS if self._state.exists() else ExitStatus.NOT_RUNNING
+        """Raise NotOwner after a loss, so that a former owner makes its further attempts with this resource too."""
+        if not self._state_path.exists():
+            return ExitStatus.NOT_RUNNING
+        if self._tenure.is_lost:
+            raise NotOwner("this node has given up the quorum disk; see journalctl -t pairvol-quorum")
+        return ExitStatus.SUCCESS
 
     def stop(self) -> ExitStatus:
         """Release the quorum disk, unless this node is defending it."""
-        if self._state.exists() and not is_defended(self._disk_lock):
+        if self._state_path.exists() and not self._tenure.is_defended:
             self._release()
-        self._state.unlink(missing_ok=True)
+        self._state_path.unlink(missing_ok=True)
         return ExitStatus.SUCCESS
 
 

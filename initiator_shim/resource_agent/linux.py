@@ -9,16 +9,21 @@ import fcntl
 import os
 import socket
 import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from initiator_shim.resource_agent.ownership import DataVolume, DiskError, DiskReserved, NoSession
+from initiator_shim.resource_agent import journal
+from initiator_shim.resource_agent.ownership import DiskError, DiskReserved, NoSession
 from storage_model.shell import format_command
 from storage_model.standards.scsi_sense_codes import SenseKey, format_sense
 from storage_model.standards.scsi_task import ScsiStatus
 
 _COMMAND_TIMEOUT_MS = 30_000
+_PROGRAM_TIMEOUT_SECONDS = 15.0
+_POLL_SECONDS = 0.2
+_PROGRAM_PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 _MAX_UNIT_ATTENTIONS = 16
 _SENSE_BYTES = 32
 _DESCRIPTOR_SENSE = 0x72
@@ -71,12 +76,34 @@ class LinuxDisk(NamedTuple):
         return f"{device.parents[1].name}/{device.name}"
 
     @property
+    def session(self) -> str:
+        return self.nexus.partition("/")[0]
+
+    @property
     def is_online(self) -> bool:
         return (_find_sysfs(self.path) / "device/state").read_text().strip() == "running"
 
     @property
     def is_in_map(self) -> bool:
         return any(_find_sysfs(self.path).glob("holders/*"))
+
+    def find_map(self) -> "MultipathMap | None":
+        """Return the map that has this path, by a name that ``user_friendly_names`` and aliases do not change."""
+        for holder in _find_sysfs(self.path).glob("holders/dm-*"):
+            uuid = (holder / "dm/uuid").read_text().strip()
+            if uuid.startswith("mpath-"):
+                return MultipathMap(Path(f"/dev/disk/by-id/dm-uuid-{uuid}"))
+        return None
+
+    def remove_from_map(self) -> None:
+        _try_run("multipathd", "del", "path", self.path.name)
+
+    def grow_to(self, size_bytes: int) -> None:
+        """Make the kernel read the disk's size again if it is below ``size_bytes``. Raises DiskError if it stays so."""
+        if _read_size(self.path) < size_bytes and self.is_online:
+            self._rescan()
+        if _read_size(self.path) < size_bytes:
+            raise DiskError(f"the path {self.path} does not have the volume's new size; see multipath -ll")
 
     def execute(self, cdb: bytes, data_out: bytes = b"", data_in_length: int = 0) -> bytes:
         """Execute a command, repeating it after unit attentions, and return its data. Raises DiskError."""
@@ -113,6 +140,9 @@ class LinuxDisk(NamedTuple):
         """Send LOGICAL UNIT RESET. Raises DiskError."""
         self._ioctl(_SG_SCSI_RESET, ctypes.c_int(_SG_SCSI_RESET_DEVICE | _SG_SCSI_RESET_NO_ESCALATE))
 
+    def _rescan(self) -> None:
+        (_find_sysfs(self.path) / "device/rescan").write_text("1")
+
     def _ioctl(self, request: int, argument: _SgIoHeader | ctypes.c_int) -> None:
         try:
             descriptor = os.open(self.path, os.O_RDONLY | os.O_NONBLOCK)  # udev rescans a disk after a writable open
@@ -124,18 +154,114 @@ class LinuxDisk(NamedTuple):
             raise NoSession(f"{error.strerror}: {self.path}") from None
 
 
-def find_disk(portal: str, lun: str, by_path: Path = Path("/dev/disk/by-path")) -> LinuxDisk:
-    """Return the disk at ``lun`` of the session with ``portal``, whatever its target name. Raises DiskError."""
-    paths = list(by_path.glob(f"ip-{portal}-iscsi-*-lun-{lun}"))
-    if not paths:
-        raise NoSession(f"this node has no LUN {lun} at {portal}")
-    if len(paths) > 1:
+class MultipathMap(NamedTuple):
+    """A dm-multipath device. Its *holders* are the devices on top of it, such as partitions and logical volumes."""
+
+    path: Path
+
+    @property
+    def exists(self) -> bool:
+        return self.path.exists()
+
+    @property
+    def size_bytes(self) -> int:
+        return _read_size(self.path)
+
+    @property
+    def has_reservation_key(self) -> bool:
+        """True if multipathd has a key of its own, which it can register on a returning path."""
+        return _run("multipathd", "getprkey", "map", self._kernel_name).startswith("0x")
+
+    @property
+    def _kernel_name(self) -> str:
+        return self.path.resolve().name
+
+    def list_disks(self) -> list[LinuxDisk]:
+        """Return all paths to the volume, including those that are not in the map. Raises DiskError."""
+        wwids = {_read_wwid(slave) for slave in _find_sysfs(self.path).glob("slaves/*")} - {None}
+        disks = [disk for disk in Path("/sys/block").glob("sd*") if _read_wwid(disk) in wwids]
+        return [LinuxDisk(Path("/dev", disk.name)) for disk in disks]
+
+    def add_path(self, disk: LinuxDisk) -> None:
+        if not disk.is_in_map:
+            disk.grow_to(self.size_bytes)  # multipathd refuses a path that has missed a growth
+            _run("multipathd", "add", "path", disk.path.name)
+
+    def resize(self) -> None:
+        _run("multipathd", "resize", "map", self._kernel_name)
+
+    def set_queueing(self, *, is_enabled: bool) -> None:
+        """Restore the map's ``no_path_retry`` setting, or make I/O without a usable path fail."""
+        if not is_enabled and self.exists:  # multipathd may be waiting for a dead path
+            _try_run("dmsetup", "message", _read_mapping_name(self.path), "0", "fail_if_no_path")
+        _try_run("multipathd", "restorequeueing" if is_enabled else "disablequeueing", "map", self._kernel_name)
+
+    @contextlib.contextmanager
+    def hold_unused(self) -> Iterator[None]:
+        """Keep file systems off the map and its holders. Raises DiskError if one is mounted."""
+        with contextlib.ExitStack() as stack:
+            for device in _list_stack(self.path):
+                # A device with a holder is already claimed. md can write by itself, so it counts as a user.
+                if not _list_holders(device):
+                    stack.enter_context(hold_exclusively(device))
+            yield
+
+    def check_unused(self) -> None:
+        """Raise DiskError if a file system is mounted on the map or on one of its holders."""
+        with self.hold_unused():
+            pass
+
+    def check_closed(self, timeout_seconds: float = 0.0) -> None:
+        """Raise DiskError if a file system or any program keeps the map or one of its holders open."""
+        deadline = time.monotonic() + timeout_seconds
+        for device in _list_stack(self.path):
+            name = _read_mapping_name(device)
+            command = "dmsetup", "info", "--columns", "--noheadings", "--options=open", "--", name
+            while int(_run(*command)) > len(_list_holders(device)):
+                if time.monotonic() >= deadline:
+                    raise DiskError(f"unmount it, and stop the programs that use it: /dev/mapper/{name} is open")
+                time.sleep(_POLL_SECONDS)
+
+    def remove_holders(self) -> list[str]:
+        """Remove the holders, and return their names. Raises DiskError if one is open."""
+        names = [_read_mapping_name(holder) for holder in _list_stack(self.path)[:-1]]
+        for name in names:
+            _run("dmsetup", "remove", "--retry", "--", name)  # udev opens a new device for a moment
+        return names
+
+    def map_partitions(self) -> None:
+        """Let udev read the partition table again, and wait for the names of the partitions."""
+        trigger = "udevadm", "trigger", "--settle", "--action=change"
+        _try_run(*trigger, str(self.path))
+        if holders := _list_holders(self.path):
+            _try_run(*trigger, *map(str, holders))
+
+
+def list_disks(portal: str, by_path: Path = Path("/dev/disk/by-path")) -> dict[int, LinuxDisk]:
+    """Return the disks of the session with ``portal`` by LUN, whatever its target name. Raises DiskError."""
+    disks = {}
+    targets = set()
+    for path in sorted(by_path.glob(f"ip-{portal}-iscsi-*-lun-*")):
+        target, _, lun = path.name.rpartition("-lun-")
+        if "-part" not in lun:
+            disks[_parse_lun(lun)] = LinuxDisk(path)
+            targets.add(target)
+
+    if len(targets) > 1:
         command = format_command("iscsiadm -m node -T TARGET -p {} --logout", portal)
         raise DiskError(
             f"this node is logged in to several targets at {portal}; remove the old one with {command}, and again"
             " with -o delete"
         )
-    return LinuxDisk(paths[0])
+    return disks
+
+
+def find_disk(portal: str, lun: int) -> LinuxDisk:
+    """Return the disk at ``lun`` of the session with ``portal``. Raises DiskError."""
+    try:
+        return list_disks(portal)[lun]
+    except KeyError:
+        raise NoSession(f"this node has no LUN {lun} at {portal}") from None
 
 
 def is_listening(portal: str) -> bool:
@@ -148,24 +274,8 @@ def is_listening(portal: str) -> bool:
     return True
 
 
-def find_paths(multipath_map: Path, quorum: LinuxDisk) -> DataVolume:
-    """Return the paths of a map. The path through the shim shares its session with ``quorum``. Raises DiskError."""
-    paths = [Path("/dev", slave.name) for slave in _find_sysfs(multipath_map).glob("slaves/*")]
-    for path in paths:
-        if _find_target(path) == _find_target(quorum.path):
-            others = [LinuxDisk(other) for other in paths if other != path]
-            return DataVolume(str(multipath_map), LinuxDisk(path), others)
-    raise DiskError(f"{multipath_map} is not a multipath map with a path through the shim; see multipath -ll")
-
-
-def list_disks(multipath_map: Path) -> list[LinuxDisk]:
-    """Return all paths to the volume of a map, including those that are not in the map. Raises DiskError."""
-    wwids = {_read_wwid(slave) for slave in _find_sysfs(multipath_map).glob("slaves/*")} - {None}
-    return [LinuxDisk(Path("/dev", disk.name)) for disk in Path("/sys/block").glob("sd*") if _read_wwid(disk) in wwids]
-
-
 @contextlib.contextmanager
-def hold_unused(device: Path) -> Iterator[None]:
+def hold_exclusively(device: Path) -> Iterator[None]:
     """Keep file systems and maps off a device. Raises DiskError if one has it, and could thus have writes queued."""
     try:
         descriptor = os.open(device, os.O_RDONLY | os.O_EXCL)
@@ -177,30 +287,54 @@ def hold_unused(device: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def check_unused(multipath_map: Path) -> None:
-    """Raise DiskError if a file system or another device holds the map."""
-    with hold_unused(multipath_map):
-        pass
+def _list_holders(device: Path) -> list[Path]:
+    """Return the device-mapper devices directly on top of ``device``."""
+    return [Path("/dev", holder.name) for holder in _find_sysfs(device).glob("holders/dm-*")]
 
 
-def set_queueing(multipath_map: Path, *, is_enabled: bool) -> None:
-    """Restore the map's ``no_path_retry`` setting, or make I/O without a usable path fail."""
-    _run_multipathd("restorequeueing" if is_enabled else "disablequeueing", "map", multipath_map.name)
+def _list_stack(device: Path) -> list[Path]:
+    """Return ``device`` and all device-mapper devices above it. Each comes after its holders."""
+    above = [each for holder in _list_holders(device) for each in _list_stack(holder)]
+    return list(dict.fromkeys([*above, device]))
 
 
-def add_to_map(disk: LinuxDisk) -> None:
-    if not disk.is_in_map:
-        _run_multipathd("add", "path", disk.path.name)
+def _run(*command: str) -> str:
+    """Run a system program, and return its output. Raises DiskError."""
+    environment = {"PATH": _PROGRAM_PATH}
+    try:
+        result = subprocess.run(  # noqa: S603 - fixed programs, without a shell
+            command, capture_output=True, text=True, env=environment, timeout=_PROGRAM_TIMEOUT_SECONDS
+        )
+    except subprocess.TimeoutExpired:
+        cause = f"no result within {_PROGRAM_TIMEOUT_SECONDS:g} s"
+    except OSError as error:
+        cause = str(error.strerror)
+    else:
+        if not result.returncode:
+            return result.stdout
+        cause = (result.stderr or result.stdout).partition("\n")[0]
+    raise DiskError(f"{' '.join(command)}: {cause}")
 
 
-def remove_from_map(disk: LinuxDisk) -> None:
-    if disk.is_in_map:
-        _run_multipathd("del", "path", disk.path.name)
+def _try_run(*command: str) -> None:
+    """Run a system program, and only log a failure."""
+    try:
+        _run(*command)
+    except DiskError as error:
+        journal.warn(f"{error}; continuing")
 
 
-def _run_multipathd(*arguments: str) -> None:
-    """Send a command to multipathd. Errors are only printed."""
-    subprocess.run(["/sbin/multipathd", *arguments], check=False)  # noqa: S603 - a fixed program, without a shell
+def _parse_lun(text: str) -> int:
+    """Parse a LUN from udev, which gives those from 256 on as the eight bytes of their address."""
+    return int(text) if text.isdecimal() else int(text[:6], 16) & 0x3FFF
+
+
+def _read_size(device: Path) -> int:
+    return int((_find_sysfs(device) / "size").read_text()) * 512
+
+
+def _read_mapping_name(device: Path) -> str:
+    return (_find_sysfs(device) / "dm/name").read_text().strip()
 
 
 def _read_wwid(sysfs: Path) -> bytes | None:
@@ -216,11 +350,6 @@ def _find_sysfs(device: Path) -> Path:
     except OSError as error:
         raise DiskError(f"check the name and the login: {error.strerror}: {device}") from None
     return Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}")
-
-
-def _find_target(disk: Path) -> Path:
-    """Return the sysfs directory of the disk's SCSI target, of which each iSCSI session has one."""
-    return (_find_sysfs(disk) / "device").resolve().parent
 
 
 def _parse_sense(sense: bytes) -> tuple[int, int]:

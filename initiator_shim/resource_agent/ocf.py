@@ -1,17 +1,17 @@
 """The part that both resource agents share: their parameters, actions and results (OCF Resource Agent API 1.1). [IO]"""
 
-import fcntl
+import os
 import sys
-import syslog
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import IntEnum
 from functools import cached_property
 from pathlib import Path
 
-from initiator_shim.resource_agent import linux, ownership
+from initiator_shim.resource_agent import group, journal, linux, ownership
 from initiator_shim.resource_agent.linux import LinuxDisk
 from initiator_shim.resource_agent.ownership import DiskError, NoSession, NotOwner
+from initiator_shim.resource_agent.state import Tenure
 
 
 class ExitStatus(IntEnum):
@@ -24,6 +24,10 @@ class ExitStatus(IntEnum):
     NOT_RUNNING = 7
 
 
+class InvalidParameter(Exception):
+    """The resource's parameters are wrong on any node. The message gives the fix."""
+
+
 class Agent(ABC):
     """A resource on one quorum disk, from the environment of an action. It is started while its state file exists.
 
@@ -32,12 +36,12 @@ class Agent(ABC):
 
     def __init__(self, kind: str, environment: Mapping[str, str]) -> None:
         self._kind = kind
-        self._lun = environment.get("OCF_RESKEY_lun", "")
+        self._group = environment.get("OCF_RESKEY_group", "")
+        self._given_lun = environment.get("OCF_RESKEY_lun", "")
         self._shim = environment.get("OCF_RESKEY_shim", "127.0.0.1:3261")
-        self._name = environment.get("OCF_RESOURCE_INSTANCE", kind)
-        self._state = Path(environment.get("HA_RSCTMP", "/run"), f"pairvol-{self._name}.state")
-        self._disk_lock = self._state.parent / f"pairvol-{self._shim}-lun-{self._lun}.lock"
-        """The file that the process which renews this quorum disk keeps locked."""
+        self._should_validate_node = environment.get("OCF_CHECK_LEVEL") != "0"
+        self._directory = Path(environment.get("HA_RSCTMP", "/run"))
+        self._state_path = self._directory / f"pairvol-{environment.get('OCF_RESOURCE_INSTANCE', kind)}.state"
 
     def run(self, action: str) -> ExitStatus:
         """Run the named action, and print the reason if it fails."""
@@ -53,6 +57,8 @@ class Agent(ABC):
 
         try:
             return actions[action]()
+        except InvalidParameter as error:
+            return fail(ExitStatus.ERR_CONFIGURED, str(error))
         except (NotOwner, DiskError, OSError) as error:
             return fail(ExitStatus.ERR_GENERIC, self._explain(error))
 
@@ -66,14 +72,56 @@ class Agent(ABC):
     def monitor(self) -> ExitStatus: ...
 
     def validate(self) -> ExitStatus:
-        """Check the parameters. The disks may be absent, because this node need not be logged in yet."""
-        if not self._lun.isdecimal():
-            return fail(ExitStatus.ERR_CONFIGURED, "set lun to the quorum disk's LUN; see pairvol status")
+        """Check the parameters and, unless OCF_CHECK_LEVEL is 0, that this node could start. Changes no disk."""
+        self._check_parameters()
+        if self._should_validate_node:
+            if not self._quorum.is_online:
+                raise NoSession("the quorum disk is offline")
+            if obstacles := list(self._list_obstacles()):
+                raise DiskError("; ".join(obstacles))
         return ExitStatus.SUCCESS
+
+    def _check_parameters(self) -> None:
+        if self._group and self._given_lun:
+            raise InvalidParameter("remove the parameter lun, which group replaces")
+        if "/" in self._group or not (self._group or self._given_lun.isdecimal()):
+            raise InvalidParameter("set group to the name of the quorum disk's group; see pairvol status")
+
+    def _list_obstacles(self) -> Iterable[str]:
+        """Return the reasons why a start would fail or be unsafe although this node has the quorum disk."""
+        return ()
 
     def _print_metadata(self) -> ExitStatus:
         sys.stdout.write(Path(__file__).with_name(f"{self._kind}.xml").read_text())
         return ExitStatus.SUCCESS
+
+    @cached_property
+    def _lun(self) -> int:
+        """The LUN of the quorum disk. Raises DiskError."""
+        self._check_parameters()
+        if not self._group:
+            return int(self._given_lun)
+
+        # While a resource has the disk, its actions must work without the array.
+        saved = self._directory / f"pairvol-{self._shim}-{self._group}.lun"
+        if saved.exists():
+            lun = int(saved.read_text())
+            tenure = self._get_tenure(lun)
+            if self._state_path.exists() or tenure.is_defended or tenure.needs_stop:
+                return lun
+
+        lun = group.find_quorum_lun(self._shim, self._group)
+        temporary = saved.with_suffix(f".{os.getpid()}")  # the other agent may be reading the file
+        temporary.write_text(str(lun))
+        temporary.replace(saved)
+        return lun
+
+    @property
+    def _tenure(self) -> Tenure:
+        return self._get_tenure(self._lun)
+
+    def _get_tenure(self, lun: int) -> Tenure:
+        return Tenure(f"{self._directory}/pairvol-{self._shim}-lun-{lun}")
 
     @cached_property
     def _quorum(self) -> LinuxDisk:
@@ -83,7 +131,7 @@ class Agent(ABC):
         try:
             ownership.release(self._quorum)
         except DiskError as error:
-            self._warn(f"cannot release the quorum disk: {self._explain(error)}; the next node will challenge it")
+            journal.warn(f"cannot release the quorum disk: {self._explain(error)}; the next node will challenge it")
 
     def _explain(self, error: Exception) -> str:
         """Return the message of ``error``. Advice comes first, because Pacemaker truncates a long exit reason."""
@@ -94,22 +142,6 @@ class Agent(ABC):
         return (
             f"no shim is listening; check its array and pairvol-shim.service, which pairvol host add sets up ({error})"
         )
-
-    def _warn(self, text: str) -> None:
-        syslog.openlog("pairvol-quorum", facility=syslog.LOG_DAEMON)
-        syslog.syslog(syslog.LOG_WARNING, f"resource {self._name}: {text}")
-
-
-def is_defended(file: Path) -> bool:
-    """Return True if a process that renews a quorum disk holds the lock of ``file``."""
-    try:
-        with file.open() as state:
-            fcntl.flock(state, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return True
-    except FileNotFoundError:
-        pass
-    return False
 
 
 def fail(status: ExitStatus, reason: str) -> ExitStatus:

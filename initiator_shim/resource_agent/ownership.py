@@ -13,6 +13,8 @@ A node can be paused between any two commands, and lose the quorum disk meanwhil
 4. A path that is registered after the mount carries no I/O until the node has then found the key still on its shim's
    path. Any later preemption removes the key from both paths.
 
+A volume that joins the group later follows the same rules, with the key of the win.
+
 An owner whose own array is down cannot renew. It continues while it still has its key at the primary of each data
 volume. That needs no further rule: without the quorum disk it can neither register nor preempt, and any winner removes
 its key before it mounts.
@@ -23,15 +25,13 @@ The layouts are packed here, because importing ``construct`` would double the co
 import contextlib
 import struct
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple, Protocol
 
-RENEWAL_INTERVAL_SECONDS = 1.0
-"""The arrays give an owner 4 s to answer a challenge."""
+from initiator_shim.resource_agent import journal
+
 RENEWAL_TIMEOUT_SECONDS = 15.0
 """The time without a renewal after which a node gives up. It covers a restart of the shim, and is not a lease."""
-MIN_FAILED_RENEWALS = 3
-"""The failures that are needed to give up, because one RESERVE to a frozen array can outlast the whole timeout."""
 CHALLENGE_SECONDS = (5.0, 1.0, 2.0, 2.0)
 """The pause before each RESERVE that follows the reset. The first outlasts the owner's 4 s."""
 
@@ -97,15 +97,18 @@ def win(quorum: DiskPath, volumes: Sequence[DataVolume]) -> None:
     _reserve_or_challenge(quorum)
     try:
         _check_primaries(quorum, volumes)
-    except (NotOwner, DiskError):
+    except DiskError:
         with contextlib.suppress(DiskError):
             release(quorum)
         raise
+    journal.info("this node has won the quorum disk")
 
 
 def _reserve_or_challenge(quorum: DiskPath) -> None:
     if _reserve(quorum):
         return
+
+    journal.info("the quorum disk is reserved; challenging its owner")
     quorum.reset()
     for seconds in CHALLENGE_SECONDS:
         time.sleep(seconds)
@@ -116,15 +119,12 @@ def _reserve_or_challenge(quorum: DiskPath) -> None:
 
 def _check_primaries(quorum: DiskPath, volumes: Sequence[DataVolume]) -> None:
     if not _is_at_primary(quorum):
-        raise NotOwner(
+        raise DiskError(
             "lun is not a quorum disk: its RESERVE has left the primary at the other site; see pairvol status"
         )
     for volume in volumes:
         if not _is_at_primary(volume.shim_path):
-            raise NotOwner(
-                f"the primary of {volume.name} is at the other site; check that lun is the quorum disk of that"
-                " volume's group, and see pairvol health"
-            )
+            raise DiskError(f"the primary of {volume.name} is at the other site; see pairvol health")
 
 
 def _is_at_primary(path: DiskPath) -> bool:
@@ -148,38 +148,12 @@ def _read_port_group(path: DiskPath) -> int:
         if descriptors[1] & 0x3F == _TARGET_PORT_GROUP_DESIGNATOR:
             return int.from_bytes(descriptors[6:8])
         descriptors = descriptors[4 + descriptors[3] :]
-    raise DiskError("a disk at the shim's address reports no target port group; check the parameters shim and data")
+    raise DiskError("a disk at the shim's address reports no target port group; check the parameter shim")
 
 
-def defend(quorum: DiskPath, can_write: Callable[[], bool], log: Callable[[str], None]) -> None:
-    """Renew the quorum disk until this node must stop. Then raise the last DiskError, or NotOwner from ``can_write``.
-
-    The node must stop if, for ``RENEWAL_TIMEOUT_SECONDS``, it has neither renewed the disk nor been able to write.
-    One conflict is not a loss, because the shim also returns one if it cannot reach its array in time.
-    """
-    confirmed_at = time.monotonic()
-    failures = 0
-    has_disk = True
-    while True:
-        time.sleep(RENEWAL_INTERVAL_SECONDS)
-        try:
-            quorum.execute(_RESERVE_6)
-        except DiskError as error:
-            if not can_write():
-                failures += 1
-                if failures >= MIN_FAILED_RENEWALS and time.monotonic() - confirmed_at > RENEWAL_TIMEOUT_SECONDS:
-                    raise
-                continue
-            if has_disk:
-                log(f"cannot renew the quorum disk: {error}; continuing while the data volumes have this node's key")
-            has_disk = False
-        else:
-            if not has_disk:
-                log("this node has won the quorum disk back")
-            has_disk = True
-
-        confirmed_at = time.monotonic()
-        failures = 0
+def renew(quorum: DiskPath) -> None:
+    """Repeat the RESERVE of the quorum disk. Raises DiskError."""
+    quorum.execute(_RESERVE_6)
 
 
 def has_key_at_primary(name: str, paths: Iterable[DiskPath], key: int) -> bool:
@@ -224,6 +198,23 @@ def acquire(quorum: DiskPath, volume: DataVolume, key: int) -> list[DiskPath]:
     return registered
 
 
+def acquire_joining(quorum: DiskPath, volume: DataVolume, key: int) -> list[DiskPath]:
+    """Like :func:`acquire`, for a volume that has joined the group since the win.
+
+    The service keeps running after a failure, and could then mount the volume. So a failure removes the key again.
+    """
+    renew(quorum)
+    _check_primaries(quorum, [volume])
+    try:
+        return acquire(quorum, volume, key)
+    except (NotOwner, DiskError):
+        if _read_keys(volume) - {key}:  # without a registrant the reservation would end
+            for path in (volume.shim_path, *volume.other_paths):
+                with contextlib.suppress(DiskError):
+                    _register(path, 0)
+        raise
+
+
 def register_returning_path(quorum: DiskPath, volume: DataVolume, path: DiskPath, key: int) -> None:
     """Register ``key`` on one more path, if this node still has the key and the quorum disk. Raises DiskError.
 
@@ -231,7 +222,7 @@ def register_returning_path(quorum: DiskPath, volume: DataVolume, path: DiskPath
     The caller must therefore keep all I/O off ``path``, unless this function has returned.
     """
     _reserve_data(volume, key)
-    quorum.execute(_RESERVE_6)
+    renew(quorum)
 
     _register(path, key)
     try:
@@ -244,17 +235,22 @@ def register_returning_path(quorum: DiskPath, volume: DataVolume, path: DiskPath
 def fence_others(quorum: DiskPath, volume: DataVolume, key: int) -> None:
     """Remove all registrations but those of ``key``, and abort their commands at both arrays.
 
-    Raises NotOwner if ``key`` itself has been removed, and Conflict or another DiskError if a command fails.
+    Raises NotOwner if ``key`` itself has been removed, and DiskReserved or another DiskError if a command fails.
     """
-    listed = volume.shim_path.execute(_READ_KEYS, data_in_length=_KEY_LIST_BYTES)
-    (length,) = struct.unpack_from(">4xI", listed)
-    keys = set(struct.unpack_from(f">{length // 8}Q", listed, 8))
+    keys = _read_keys(volume)
     if key not in keys:
         raise NotOwner(f"another node has fenced this one from {volume.name}")
 
     for other in keys - {key}:
-        quorum.execute(_RESERVE_6)  # fails if the key is that of a later winner, which must not be preempted
+        renew(quorum)  # fails if the key is that of a later winner, which must not be preempted
         _reserve_out(volume.shim_path, _PREEMPT_AND_ABORT, key, other)
+        journal.info(f"{volume.name}: fenced the key {other:#x}")
+
+
+def _read_keys(volume: DataVolume) -> set[int]:
+    listed = volume.shim_path.execute(_READ_KEYS, data_in_length=_KEY_LIST_BYTES)
+    (length,) = struct.unpack_from(">4xI", listed)
+    return set(struct.unpack_from(f">{length // 8}Q", listed, 8))
 
 
 def _reserve(quorum: DiskPath) -> bool:

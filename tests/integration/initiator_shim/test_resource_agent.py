@@ -6,7 +6,6 @@ import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack
 from pathlib import Path
-from types import SimpleNamespace
 from unittest.mock import Mock
 from xml.etree import ElementTree
 
@@ -14,7 +13,7 @@ import pytest
 
 from initiator_shim.device import Device
 from initiator_shim.resource_agent import ownership
-from initiator_shim.resource_agent.linux import find_disk
+from initiator_shim.resource_agent.linux import list_disks
 from initiator_shim.resource_agent.ownership import DataVolume, DiskError, DiskReserved, NotOwner
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, run_module
 from target.testing.harness.arrays import Program
@@ -77,6 +76,10 @@ class Node:
     def acquire(self, before_command: Callable[[], None] = lambda: None) -> None:
         self._key = next(KEYS)
         ownership.acquire(*self._find_disks(before_command), self._key)
+
+    def acquire_joining(self, before_command: Callable[[], None]) -> None:
+        self._key = next(KEYS)
+        ownership.acquire_joining(*self._find_disks(before_command), self._key)
 
     def acquire_without_other_site(self) -> None:
         quorum, volume = self._find_disks()
@@ -155,7 +158,7 @@ async def test_node_does_not_win_by_a_lun_that_is_not_the_quorum_disk_of_the_dat
         host = await lab.add_host("node2", "paris", "--volume quorum data logs")
         with ExitStack() as stack:
             node = Node(host, lab.sites.berlin, stack, quorum_lun)
-            with pytest.raises(NotOwner, match=reason):
+            with pytest.raises(DiskError, match=reason):
                 node.challenge()
             assert (await lab.sites.paris.status(quorum_lun)).owner is None
 
@@ -177,6 +180,24 @@ async def test_node_that_is_paused_before_any_command_cannot_displace_the_winner
         winner.monitor()
         assert winner.write()[0] == GOOD
         assert loser.write() == FENCED
+
+
+async def test_node_that_is_paused_while_a_volume_joins_keeps_no_key(nodes: tuple[Node, Node]) -> None:
+    loser, winner = nodes
+    commands = Mock()
+    winner.challenge()
+    winner.acquire()
+    await loser.take_quorum_disk(winner)
+    loser.acquire_joining(commands)
+
+    for position in range(1, commands.call_count + 1):
+        await winner.take_quorum_disk(loser)
+        winner.acquire()
+        await loser.take_quorum_disk(winner)
+        with pytest.raises((NotOwner, DiskError)):
+            await asyncio.to_thread(loser.acquire_joining, make_pause(position, loser, winner))
+        assert loser.write() == FENCED
+        assert winner.write()[0] == GOOD
 
 
 async def test_returning_path_is_registered_only_with_the_quorum_disk_and_the_key(nodes: tuple[Node, Node]) -> None:
@@ -230,33 +251,10 @@ async def test_owner_outlives_its_array_until_another_node_wins(lab: QuorumSites
     await wait_for_output(lambda: lab.sites.cli("paris", "status"), "node1 +berlin +standby")
 
 
-def test_defender_gives_up_15_s_after_it_could_last_write(monkeypatch: pytest.MonkeyPatch) -> None:
-    slept: list[float] = []
-    monkeypatch.setattr(ownership, "time", SimpleNamespace(sleep=slept.append, monotonic=lambda: sum(slept)))
-    quorum = Mock(execute=Mock(side_effect=DiskError("offline")))
-    logged: list[str] = []
-
-    with pytest.raises(DiskError):
-        ownership.defend(quorum, lambda: sum(slept) < 100, logged.append)
-
-    assert sum(slept) == 100 + ownership.RENEWAL_TIMEOUT_SECONDS
-    assert len(logged) == 1
-
-
-def test_defender_survives_one_failed_check_after_a_long_reserve(monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = itertools.count(step=2 * ownership.RENEWAL_TIMEOUT_SECONDS)
-    monkeypatch.setattr(ownership, "time", SimpleNamespace(sleep=Mock(), monotonic=lambda: next(clock)))
-    frozen = Mock(execute=Mock(side_effect=DiskError("timeout")))
-    can_write = Mock(side_effect=[*[False, True] * ownership.MIN_FAILED_RENEWALS, NotOwner("fenced")])
-
-    with pytest.raises(NotOwner):
-        ownership.defend(frozen, can_write, Mock())
-
-
 @pytest.mark.parametrize("module", [AGENT, f"{AGENT}.challenge"])
 async def test_missing_disk_is_not_blamed_on_a_running_shim(tmp_path: Path, module: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as shim:
-        parameters = "lun=0", "data=/dev/mapper/a", f"shim=127.0.0.1:{shim.getsockname()[1]}"
+        parameters = "group=shop", f"shim=127.0.0.1:{shim.getsockname()[1]}"
         variables = [f"OCF_RESKEY_{each}" for each in parameters]
         result = await run_module(module, "start", wrapper=["env", f"HA_RSCTMP={tmp_path}", *variables])
     assert result.status == 1
@@ -269,8 +267,9 @@ async def test_missing_disk_is_not_blamed_on_a_running_shim(tmp_path: Path, modu
         ("monitor", "", 7, ""),
         ("stop", "", 0, ""),
         ("promote", "", 3, "one of the actions"),
-        ("validate-all", "lun=0 data=/dev/mapper/a", 0, ""),
-        ("validate-all", "data=/dev/mapper/a", 6, "set lun"),
+        ("validate-all", "group=shop shim=127.0.0.1:1", 1, "no shim is listening"),
+        ("validate-all", "group=shop lun=0", 6, "remove the parameter lun"),
+        ("validate-all", "data=/dev/mapper/a", 6, "set group"),
         ("start", "lun=0 data=/dev/sda", 6, "set data"),
         ("start", "lun=0 data=/dev/mapper/a shim=127.0.0.1:1", 1, "pairvol host add"),
     ],
@@ -288,12 +287,12 @@ async def test_action_without_disks_has_its_ocf_status(
 def test_lun_of_several_targets_at_the_address_of_the_shim_is_refused(tmp_path: Path) -> None:
     old, new = (tmp_path / f"ip-127.0.0.1:3261-iscsi-iqn.2026-11.org.pairvol:{site}-lun-0" for site in ("a", "b"))
     new.touch()
-    assert find_disk("127.0.0.1:3261", "0", tmp_path).path == new
+    assert list_disks("127.0.0.1:3261", tmp_path)[0].path == new
     old.touch()
     with pytest.raises(DiskError, match="several targets"):
-        find_disk("127.0.0.1:3261", "0", tmp_path)
+        list_disks("127.0.0.1:3261", tmp_path)
 
 
 async def test_metadata_lists_the_parameters() -> None:
     metadata = ElementTree.fromstring((await run_module(AGENT, "meta-data")).output)  # noqa: S314
-    assert [each.get("name") for each in metadata.iter("parameter")] == ["lun", "data", "shim"]
+    assert [each.get("name") for each in metadata.iter("parameter")] == ["group", "lun", "data", "shim"]

@@ -1,0 +1,68 @@
+"""The disks of a consistency group on this node, as the array behind the shim reports them. [IO]"""
+
+import struct
+
+from initiator_shim.resource_agent import linux
+from initiator_shim.resource_agent.linux import MultipathMap
+from initiator_shim.resource_agent.ownership import DiskError, DiskPath, NoSession
+
+# PAIR CONTROL IN, as in ``storage_model.protocol``, which is too slow to import for each action.
+_NAMES_BYTES = 256 << 10
+_REPORT_PAIR_NAMES = struct.pack(">BB8xI2x", 0xC0, 0x02, _NAMES_BYTES)
+_STATUS_FLAGS = struct.Struct(">8xH")
+_REPORT_PAIR_STATUS = struct.pack(">BB8xI2x", 0xC0, 0x00, _STATUS_FLAGS.size)
+_QUORUM_FLAG = 0x01
+
+Members = dict[str, MultipathMap | None]
+"""The map of each data volume, by name. It is None if this node has not attached the volume."""
+
+
+def find_quorum_lun(shim: str, group: str) -> int:
+    """Return the LUN of the group's quorum disk at the portal ``shim``. Raises DiskError."""
+    disks = linux.list_disks(shim)
+    problem: DiskError = NoSession(f"this node has no disk at {shim}")
+    for disk in disks.values():
+        try:
+            luns = _list_luns(disk, group)
+            break
+        except DiskError as error:  # Linux keeps the device of a removed LUN
+            problem = error
+    else:
+        raise problem
+
+    problem = DiskError(f"this node has no quorum disk of a group {group}; see pairvol host list")
+    for _, lun in sorted(luns.items()):  # by name, so that all nodes choose the same disk
+        try:
+            if lun in disks and _is_quorum_disk(disks[lun]):
+                return lun
+        except DiskError as error:
+            problem = error
+    raise problem
+
+
+def list_members(shim: str, group: str, quorum_lun: int) -> Members:
+    """Return the data volumes of the group that this node may use. Raises DiskError."""
+    luns = _list_luns(linux.find_disk(shim, quorum_lun), group)
+    disks = linux.list_disks(shim)
+
+    members: Members = {}
+    for name, lun in luns.items():
+        if lun != quorum_lun:
+            members[name] = disks[lun].find_map() if lun in disks else None
+    return members
+
+
+def _list_luns(path: DiskPath, group: str) -> dict[str, int]:
+    from storage_model.formats import decode_json  # imported lazily, to keep the monitor action cheap
+
+    report = path.execute(_REPORT_PAIR_NAMES, data_in_length=_NAMES_BYTES)
+    try:
+        pairs = decode_json(list[tuple[int, str, str]], report.partition(b"\0")[0])
+    except ValueError:
+        raise DiskError("the array's list of volumes is too long; give this node fewer volumes") from None
+    return {name: lun for lun, name, its_group in pairs if its_group == group}
+
+
+def _is_quorum_disk(path: DiskPath) -> bool:
+    (flags,) = _STATUS_FLAGS.unpack(path.execute(_REPORT_PAIR_STATUS, data_in_length=_STATUS_FLAGS.size))
+    return bool(flags & _QUORUM_FLAG)

@@ -1,0 +1,18 @@
+"""The log of the resource agents, which ``journalctl -t pairvol-quorum`` shows. [IO]"""
+
+import os
+import syslog
+
+
+def info(text: str) -> None:
+    _write(syslog.LOG_INFO, text)
+
+
+def warn(text: str) -> None:
+    _write(syslog.LOG_WARNING, text)
+
+
+def _write(priority: int, text: str) -> None:
+    resource = os.environ.get("OCF_RESOURCE_INSTANCE", "quorum")
+    syslog.openlog("pairvol-quorum", facility=syslog.LOG_DAEMON)
+    syslog.syslog(priority, f"resource {resource}: {text}")

@@ -1,0 +1,107 @@
+"""The files through which the actions and the defender of one node share their state. [IO]"""
+
+import fcntl
+import os
+from pathlib import Path
+from typing import NamedTuple
+
+from initiator_shim.resource_agent.linux import LinuxDisk, MultipathMap
+
+_STARTED = "started"
+
+
+class State(NamedTuple):
+    """The contents of a :class:`StateFile`."""
+
+    defender_pid: int
+    key: int
+    registered_nexuses: list[str]
+    maps: list[MultipathMap]
+    """The volumes that this node has acquired with ``key``, even if it has lost them since."""
+    has_started: bool
+
+    @property
+    def is_from_0_4(self) -> bool:
+        """True if release 0.4.0 has started the resource. It saved no maps, and its defender does no upkeep."""
+        return bool(self.registered_nexuses) and not self.maps
+
+
+class StateFile:
+    """The record of one win. ``ocf:pairvol:quorum`` is started while it exists, and the defender holds its lock.
+
+    The first line has the defender's pid and the reservation key. Further lines are only appended, so a reader needs no
+    lock. The methods raise OSError.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def read(self) -> State:
+        """Return the state. It is empty if the start has not saved the defender's pid."""
+        complete_lines, _, _ = self.path.read_text().rpartition("\n")
+        pid, key, *words = complete_lines.split() or ("0", "0")
+        maps = [MultipathMap(Path(word)) for word in words if word.startswith("/")]
+        nexuses = [word for word in words if not word.startswith("/") and word != _STARTED]
+        return State(int(pid), int(key, 16), nexuses, maps, _STARTED in words)
+
+    def save_defender(self, pid: int, key: int) -> None:
+        self._append(f"{pid} {key:#x}")
+
+    def save_path(self, disk: LinuxDisk) -> None:
+        self._append(disk.nexus)
+
+    def save_map(self, multipath_map: MultipathMap) -> None:
+        self._append(str(multipath_map.path))
+
+    def save_start(self) -> None:
+        self._append(_STARTED)
+
+    def _append(self, line: str) -> None:
+        with self.path.open("a") as file:
+            file.write(f"{line}\n")
+
+
+class Tenure:
+    """This node's hold on one quorum disk, which both agents read. ``prefix`` starts the names of its files."""
+
+    def __init__(self, prefix: str) -> None:
+        self._lock = Path(f"{prefix}.lock")
+        self._loss = Path(f"{prefix}.lost")
+
+    @property
+    def is_defended(self) -> bool:
+        return is_locked(self._lock) and not self.is_lost
+
+    @property
+    def is_lost(self) -> bool:
+        """True from a loss until the next win. A defender cannot exit while it has a command in flight."""
+        return self._loss.exists()
+
+    @property
+    def needs_stop(self) -> bool:
+        """True from a loss until Pacemaker has stopped the service."""
+        return self.is_lost and self._lock.exists()
+
+    def lock_until_exit(self) -> None:
+        fcntl.flock(os.open(self._lock, os.O_CREAT, 0o600), fcntl.LOCK_EX)
+
+    def record_win(self) -> None:
+        self._loss.unlink(missing_ok=True)
+
+    def record_stop(self) -> None:
+        self._lock.unlink(missing_ok=True)
+
+    def record_loss(self) -> None:
+        self._loss.touch()
+
+
+def is_locked(path: Path) -> bool:
+    """Return True if a defender holds the lock of the file."""
+    try:
+        with path.open() as file:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    except FileNotFoundError:
+        pass
+    return False

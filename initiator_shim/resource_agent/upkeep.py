@@ -1,0 +1,110 @@
+"""The periodic work of the owner on its data volumes, including those that join the group. [IO]"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from initiator_shim.resource_agent import journal
+from initiator_shim.resource_agent.linux import MultipathMap
+from initiator_shim.resource_agent.ownership import DiskError, NotOwner
+from initiator_shim.resource_agent.state import StateFile
+from initiator_shim.resource_agent.volume import Volume
+
+NOT_ATTACHED = "this node has no multipath map of it through the shim; repeat the node's setup from pairvol host add"
+
+
+class Upkeep:
+    """The data volumes of one win. ``initial`` are those of the start.
+
+    ``list_volumes`` returns the group's present volumes by name, with None for one that is not attached.
+    """
+
+    def __init__(
+        self, initial: list[Volume], list_volumes: Callable[[], dict[str, Volume | None]], state: StateFile
+    ) -> None:
+        self._list_volumes = list_volumes
+        self._state = state
+        self._initial_maps = {volume.map for volume in initial}
+        self._lost_maps: set[MultipathMap] = set()
+        self._volumes = {volume.name: volume for volume in initial}
+        self._problems: set[str] = set()
+        self._earlier_problems: set[str] = set()
+
+    def can_write(self) -> bool:
+        """Return True if each volume still has this node's key at its primary. Raises NotOwner. Thread-safe."""
+        volumes = self._list_acquired()
+        for volume in volumes:
+            with self._noting_loss(volume):
+                if not volume.has_key_at_primary():
+                    return False
+        return any(volume.map not in self._lost_maps for volume in volumes)
+
+    def run_once(self) -> None:
+        """Check the keys, add returning paths, follow growth and fence new volumes. Raises NotOwner."""
+        if not self._state.read().has_started:
+            return
+        self._earlier_problems = self._problems
+        self._problems = set()
+
+        with self._reporting("cannot list the group's volumes"):
+            self._update_volumes()
+
+        # The keys come first, because a fenced node must register nothing.
+        for volume in self._list_acquired():
+            with self._reporting(f"{volume.name}: cannot check the keys"), self._noting_loss(volume):
+                volume.remove_unregistered_paths()
+                volume.fence_others()
+                with self._reporting(f"{volume.name}: cannot follow its growth"):
+                    volume.follow_growth()
+                with self._reporting(f"{volume.name}: cannot add a path"):
+                    volume.register_returning_paths()
+
+        known_maps = {*self._state.read().maps, *self._lost_maps}
+        for volume in self._volumes.values():
+            if volume.map not in known_maps:
+                with self._reporting(f"{volume.name}: not fenced"), self._noting_loss(volume):
+                    volume.map.check_closed()
+                    volume.acquire(is_joining=True)
+                    journal.info(f"{volume.name}: has joined the group, and is fenced")
+
+    def _update_volumes(self) -> None:
+        volumes = {}
+        for name, found in self._list_volumes().items():
+            # A volume that has only lost its path through the shim can still be written on another.
+            if volume := found or self._volumes.get(name):
+                volumes[name] = volume
+            else:
+                self._report(f"{name}: not fenced: {NOT_ATTACHED}")
+
+        present_maps = {volume.map for volume in volumes.values()}
+        for volume in self._volumes.values():
+            if volume.map not in present_maps:
+                journal.info(f"{volume.name}: has left the group, and is no longer checked")
+        self._initial_maps &= present_maps  # Linux keeps a map even if another volume gets its LUN
+        self._volumes = volumes
+
+    def _list_acquired(self) -> list[Volume]:
+        maps = set(self._state.read().maps) - self._lost_maps
+        return [volume for volume in self._volumes.values() if volume.map in maps and volume.map.exists]
+
+    @contextmanager
+    def _noting_loss(self, volume: Volume) -> Iterator[None]:
+        """Survive the loss of a volume that has joined later. A new owner also takes those of the start."""
+        try:
+            yield
+        except NotOwner:
+            if volume.map in self._initial_maps:
+                raise
+            self._lost_maps.add(volume.map)
+            journal.warn(f"{volume.name}: this node's key was removed; restart the resource to fence the volume again")
+
+    @contextmanager
+    def _reporting(self, failure: str) -> Iterator[None]:
+        try:
+            yield
+        except (DiskError, OSError) as error:
+            self._report(f"{failure}: {error}")
+
+    def _report(self, problem: str) -> None:
+        self._problems.add(problem)
+        if problem not in self._earlier_problems:
+            journal.warn(f"{problem}; retrying")

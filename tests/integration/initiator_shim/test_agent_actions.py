@@ -1,0 +1,263 @@
+"""The actions of the resource agents, with their state files and their defender, on real arrays and a fake kernel."""
+
+import os
+import signal
+import struct
+import threading
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from initiator_shim.resource_agent.linux import LinuxDisk
+from initiator_shim.resource_agent.ocf import ExitStatus
+from initiator_shim.resource_agent.state import StateFile, is_locked
+from target.testing.harness.waiting import wait_until
+from tests.support.fake_kernel import CHALLENGE, DATA, QUORUM, WAIT_SECONDS, Devices, FakeKernel, running_kernel
+from tests.support.quorum_sites import QuorumSites, quorum_sites
+from tests.support.shims import RELEASE_6, RESERVE_6
+
+OK = ExitStatus.SUCCESS
+FAILED = ExitStatus.ERR_GENERIC
+LOGS_LUN = 2
+LOGS = Devices.of(LOGS_LUN)
+PARTITION = Path("/dev/mapper/data-part1")
+LOGICAL_VOLUME = Path("/dev/mapper/shop-files")
+REGISTER = bytes.fromhex("5f 06 07 0000 00000018 00")
+CLEAR = bytes.fromhex("5f 03 00 0000 00000018 00")
+
+
+@pytest.fixture
+async def lab(tmp_path: Path) -> AsyncIterator[QuorumSites]:
+    async with quorum_sites(tmp_path) as sites:
+        await sites.run("volume add data 1M --group quorum")
+        yield sites
+
+
+@pytest.fixture
+async def node(lab: QuorumSites) -> AsyncIterator[FakeKernel]:
+    async with running_kernel(await lab.add_host("node1", "berlin", "--group quorum"), lab.sites.paris) as kernel:
+        yield kernel
+
+
+@pytest.fixture
+async def rival(lab: QuorumSites) -> AsyncIterator[FakeKernel]:
+    async with running_kernel(await lab.add_host("node2", "paris", "--group quorum"), lab.sites.berlin) as kernel:
+        yield kernel
+
+
+async def add_logs(lab: QuorumSites, *hosts: str) -> None:
+    await lab.run("volume add logs 1M --group quorum")
+    for host in hosts:
+        await lab.run(f"host set {host} --group quorum")
+
+
+async def until_failed(node: FakeKernel) -> None:
+    async def has_failed() -> bool:
+        return await node.run("monitor") == FAILED
+
+    await wait_until(has_failed, within=WAIT_SECONDS, interval=1, what="a failed monitor action")
+    await wait_until(lambda: not node.queueing, what="failing I/O")
+
+
+def clear_reservation(node: FakeKernel, disk: LinuxDisk) -> None:
+    node.execute(disk, REGISTER, struct.pack(">QQ8x", 0, 7))
+    node.execute(disk, CLEAR, struct.pack(">QQ8x", 7, 0))
+
+
+@pytest.mark.parametrize("parameters", ["group=quorum", f"lun=0 data={DATA.map}"])
+async def test_move_needs_an_unmounted_map_and_fences_the_old_owner(
+    node: FakeKernel, rival: FakeKernel, parameters: str
+) -> None:
+    node.parameters = parameters
+    assert await node.run("start") == OK
+    assert node.queueing and node.in_map == {DATA.near, DATA.far}
+    assert await node.run("stop") == OK
+    assert await node.run("monitor") == ExitStatus.NOT_RUNNING
+
+    rival.mounted.add(DATA.map)
+    assert await rival.run("start") == FAILED
+    assert "has won" not in rival.journal
+
+    rival.mounted.clear()
+    assert await rival.run("start") == OK
+    assert not rival.is_fenced(DATA.near) and node.is_fenced(DATA.near) and node.is_fenced(DATA.far)
+    assert "has won" in rival.journal and "data: fenced the key" in rival.journal
+    assert "challenging" not in rival.journal
+
+
+async def test_start_removes_only_the_idle_mappings_of_its_group(lab: QuorumSites, node: FakeKernel) -> None:
+    await lab.run("volume add other 1M --active-passive")
+    await lab.run("host set node1 --volume other")
+    node.attach(LOGS_LUN)
+    foreign = [Path("/dev/mapper/other-part1")]
+    node.holders = {DATA.map: [PARTITION], PARTITION: [LOGICAL_VOLUME], LOGS.map: list(foreign)}
+
+    for users in (node.mounted, node.opened):
+        users.add(LOGICAL_VOLUME)
+        assert await node.run("validate-all") == FAILED
+        assert await node.run("start") == FAILED
+        users.clear()
+
+    assert await node.run("validate-all") == OK
+    assert node.holders[PARTITION]
+    assert await node.run("start") == OK
+    assert node.holders == {DATA.map: [], PARTITION: [], LOGS.map: foreign}
+
+
+async def test_path_that_missed_the_start_and_a_growth_returns_with_the_key(lab: QuorumSites, node: FakeKernel) -> None:
+    await lab.run("volume grow data 2M")
+    node.offline = {DATA.far}
+    assert await node.run("start") == OK
+    assert node.in_map == {DATA.near} and node.sizes[DATA.map] == 2 << 20
+
+    node.in_map.add(DATA.far)  # multipathd has been reconfigured
+    await wait_until(lambda: node.in_map == {DATA.near}, within=WAIT_SECONDS)
+
+    node.offline = set()
+    await node.until_logged("is registered")
+    assert DATA.far in node.in_map and not node.is_fenced(DATA.far)
+
+
+async def test_stop_returns_a_removed_path_only_to_an_unmounted_map(node: FakeKernel) -> None:
+    node.offline = {DATA.far}
+    for mounted in (set(), {DATA.map}):
+        assert await node.run("start") == OK
+        node.mounted = mounted
+        assert await node.run("stop") == OK
+        assert (DATA.far in node.in_map) == (not mounted)
+
+
+async def test_other_resources_leave_a_defended_disk_alone(node: FakeKernel) -> None:
+    assert await node.run("start", CHALLENGE) == OK
+    assert await node.run("start") == OK
+    sent = set()
+    node.before_command = lambda disk, cdb: sent.add(cdb)
+
+    assert await node.run("stop", CHALLENGE) == OK
+    assert await node.run("start", wrapper=["env", "OCF_RESOURCE_INSTANCE=copy"]) == FAILED
+    assert "its own group" in node.exit_reason
+    assert RELEASE_6 not in sent
+    assert await node.run("monitor") == OK
+
+
+async def test_validation_names_each_obstacle(lab: QuorumSites, node: FakeKernel) -> None:
+    await add_logs(lab, "node1")
+    node.reservation_key = "0x1"
+    assert await node.run("validate-all") == FAILED
+    assert "reservation_key" in node.exit_reason and "logs: this node has no multipath map" in node.exit_reason
+
+    node.parameters = "group=shpo"
+    assert await node.run("validate-all") == FAILED
+    assert "no quorum disk of a group shpo" in node.exit_reason
+
+
+@pytest.mark.slow
+async def test_joining_volume_is_fenced_once_and_only_while_unused(
+    lab: QuorumSites, node: FakeKernel, rival: FakeKernel
+) -> None:
+    assert await node.run("start") == OK
+    await add_logs(lab, "node1", "node2")
+    await node.until_logged("logs: not fenced: this node has no multipath map")
+
+    claims = []
+
+    def note_claim(disk: LinuxDisk, cdb: bytes) -> None:
+        if cdb == REGISTER:
+            claims.append(LOGS.map in node.claimed)
+
+    node.before_command = note_claim
+    node.opened.add(LOGS.map)
+    node.attach(LOGS_LUN)
+    rival.attach(LOGS_LUN)
+    await node.until_logged("logs: not fenced: unmount it")
+    assert not claims
+
+    node.opened.clear()
+    await node.until_logged("logs: has joined")
+    assert rival.is_fenced(LOGS.far) and not node.is_fenced(LOGS.near)
+
+    clear_reservation(rival, LOGS.far)
+    await node.until_logged("logs: this node's key was removed")
+    await lab.run("volume grow data 2M")
+    await node.until_logged("data: size")  # a later round has run
+    assert await node.run("monitor") == OK
+    assert claims == [True, True]
+
+    clear_reservation(rival, DATA.far)
+    await until_failed(node)
+
+
+@pytest.mark.slow
+async def test_owner_outlives_its_array_until_it_is_fenced(
+    lab: QuorumSites, node: FakeKernel, rival: FakeKernel
+) -> None:
+    assert await node.run("start") == OK
+    await lab.sites.berlin.stop()
+    sent = []
+    node.before_command = lambda disk, cdb: sent.append(cdb)
+    await wait_until(lambda: sent.count(RESERVE_6) > 18 or not node.queueing, within=WAIT_SECONDS)
+    assert await node.run("monitor") == OK
+
+    assert await rival.run("start") == OK
+    await until_failed(node)
+    assert await node.run("start") == FAILED
+    assert node.is_fenced(DATA.far)
+
+
+@pytest.mark.slow
+async def test_owner_whose_commands_are_held_gives_up_both_resources(node: FakeKernel) -> None:
+    assert await node.run("start", CHALLENGE) == OK
+    assert await node.run("start") == OK
+    is_repaired = threading.Event()
+    node.before_command = lambda disk, cdb: is_repaired.wait()
+    try:
+        await until_failed(node)
+        assert await node.run("monitor", CHALLENGE) == FAILED
+        assert await node.run("start", CHALLENGE) == FAILED
+        assert "stop its service first" in node.exit_reason
+    finally:
+        is_repaired.set()
+
+    assert await node.run("stop") == OK
+    assert await node.run("start", CHALLENGE) == OK
+
+
+async def test_monitor_fails_an_unfinished_start_and_continues_that_of_0_4(node: FakeKernel) -> None:
+    node.parameters = f"lun=0 data={DATA.map}"
+    node.offline = {DATA.far}
+    assert await node.run("start") == OK
+    state = node.directory / "pairvol-quorum.state"
+    defender, _, _ = state.read_text().partition("\n")
+
+    state.write_text(f"{defender}\n{node.nexus(DATA.near)}\n")
+    node.offline = set()
+    assert await node.run("monitor") == OK
+    assert DATA.far in node.in_map
+
+    state.write_text(f"{defender}\n")
+    assert await node.run("monitor") == FAILED
+
+
+async def test_failed_or_killed_defender_fails_the_monitor_and_logs_the_cause(node: FakeKernel) -> None:
+    assert await node.run("start") == OK
+    state = StateFile(node.directory / "pairvol-quorum.state")
+    os.kill(state.read().defender_pid, signal.SIGKILL)
+    await wait_until(lambda: not is_locked(state.path))
+    assert await node.run("monitor") == FAILED
+    assert "was killed" in node.journal and not node.queueing
+
+    def fail_renewals(disk: LinuxDisk, cdb: bytes) -> None:
+        if (disk, cdb) == (QUORUM, RESERVE_6):
+            raise MemoryError
+
+    assert [await node.run(action) for action in ("stop", "start", "monitor")] == [OK] * 3
+    node.before_command = fail_renewals
+    await until_failed(node)
+    assert "MemoryError" in node.journal
+
+
+async def test_start_that_cannot_save_its_state_leaves_no_defender(node: FakeKernel) -> None:
+    assert await node.run("start", wrapper=["env", "PYTHONDONTWRITEBYTECODE=1", "prlimit", "--fsize=4"]) == FAILED
+    assert await node.run("stop") == OK
+    assert await node.run("start") == OK
