@@ -36,7 +36,7 @@ NOT_RUN = {
     "README.md": 1,
     "scripts/README.md": 1,
     "target/docs/automation.md": 1,
-    "target/docs/multipath.md": 1,
+    "target/docs/multipath.md": 2,
     "target/docs/operations.md": 3,
     "target/docs/volumes.md": 1,
     "tests/README.md": 3,

@@ -58,6 +58,8 @@ class HostVolume(Message, frozen=True):
     """True for an active/passive quorum disk."""
     is_migrated: bool = False
     """True if the volume has its identity from another target, and so needs its own section in multipath.conf."""
+    needs_reattach: bool = False
+    """True if the site rejects the host until ``host reattach``, because the WWID has changed."""
 
 
 class HostPaths(Message, frozen=True):
@@ -146,28 +148,24 @@ def advise_reattach(host: str, volumes: Iterable[str]) -> Advice:
     return advise("host reattach", host, volume=",".join(volumes)).accepting(LossKind.HOST_DISK, host)
 
 
-def list_replacement_steps(old_wwids: Mapping[str, str], hosts: Iterable[str]) -> Iterator[str]:
-    """Yield the commands that detach the disks ``old_wwids``, by volume name, and then admit ``hosts`` again."""
-    yield "# On each host that still has the old devices, unmount them, and remove them as root:"
-    for wwid in old_wwids.values():
-        # This fails only if the map remains.
-        yield format_command("multipath -f {0} || [ ! -e /dev/disk/by-id/dm-uuid-mpath-{0} ]", wwid)
-        paths = format_command("$(udevadm trigger -nv -y 'sd*[a-z]' -p ID_SERIAL={})", wwid)
-        yield f"for path in {paths}; do echo 1 >$path/device/delete; done"
-    if commands := [advise_reattach(host, old_wwids).format() for host in hosts]:
-        yield "# Once the WWIDs have changed, confirm that for each host, at the array:"
+def format_setup_line(host: str = "IQN") -> str:
+    """Return the command line that sets up a Linux host. Without the ``echo``, it would succeed if pairvol fails."""
+    return format_command("(pairvol host set {} --script || echo exit 1) | ssh HOST sh", host)
+
+
+def list_replacement_steps(volumes: Collection[str], hosts: Iterable[str]) -> Iterator[str]:
+    """Yield the commands that replace the old disks of ``volumes`` on the hosts, and admit ``hosts`` again."""
+    yield "# Unmount the old disks on each host. Once the WWIDs have changed, this line replaces them on a Linux host:"
+    yield format_setup_line()
+    if commands := [advise_reattach(host, volumes).format() for host in hosts]:
+        yield "# For these hosts, it only removes the old disks. Confirm the removal, and then repeat that line:"
         yield from commands
 
 
 def list_wwid_steps(old_wwids: Mapping[str, str], wwids: Mapping[str, str], hosts: Iterable[str]) -> Iterator[str]:
     """Yield the commands that replace each disk whose WWID has changed, after an empty line. The keys are volumes."""
-    changed = {name: wwid for name, wwid in old_wwids.items() if wwids.get(name, wwid) != wwid}
-    if not changed:
-        return
-    yield from ("", *list_replacement_steps(changed, hosts))
-    yield "# Then, on each host, add the new devices. Keep this order, or the host has no failover:"
-    yield from (format_command("multipath -a {}", wwids[name]) for name in changed)
-    yield "iscsiadm -m session --rescan"
+    if changed := [name for name, wwid in old_wwids.items() if wwids.get(name, wwid) != wwid]:
+        yield from ("", *list_replacement_steps(changed, hosts))
 
 
 class WwidChanges(Message, frozen=True):

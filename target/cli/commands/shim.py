@@ -23,18 +23,25 @@ from storage_model.process.service import configure_logging
 from storage_model.process.standard_streams import non_blocking_streams
 from storage_model.shell import format_command
 from target.api.prompt import read_token
-from target.cli.systemd import SHIM_SERVICE, install_file
+from target.cli.systemd import INSTALLED_UNITS, SHIM_SERVICE, install_file
 from target.command_line.command import LocalCommand
 
 _LOCAL_ARRAY = Address("127.0.0.1", ISCSI_PORT)
 _SERVICE_TOKEN = Path("/etc/pairvol/shim.token")
 _SERVICE_SETTINGS = Path("/etc/systemd/system/pairvol-shim.service.d/10-token.conf")
+_PACEMAKER_DROP_IN = INSTALLED_UNITS / "pacemaker.service.d/50-pairvol.conf"
+_PACEMAKER_ORDER = """\
+# Written by pairvol shim --systemd. Pacemaker starts after the services that provide the disks, and stops before them.
+[Unit]
+After=pairvol-shim.service open-iscsi.service iscsi.service multipathd.service
+"""
 _AGENT_DIRECTORY = Path("/usr/lib/ocf/resource.d/pairvol")
 _AGENT_MODULES = {"quorum": "initiator_shim.resource_agent", "challenge": "initiator_shim.resource_agent.challenge"}
 
 _EPILOG = """\
-pairvol host add prints this command with its token, and the login through the shim. An array with hand-written access
-rules needs no token, but --array and any CHAP options. --systemd also installs the resource agents for Pacemaker.
+The script of pairvol host add --script runs this command, and plain host add prints it with its token. An array with
+hand-written access rules needs no token, but --array and any CHAP options. --systemd also installs the resource agents
+for Pacemaker, and makes Pacemaker start after the shim.
 
 Point the host's iSCSI initiator at --listen instead of the array. All commands pass through unchanged, except that a
 RESERVE of a quorum volume is arbitrated between the two arrays: at most one host across both sites gets GOOD, and
@@ -144,6 +151,7 @@ def _install_service(config: ShimConfig, *, is_quiet: bool) -> None:
     for name, module in _AGENT_MODULES.items():
         launcher = format_command('#!/bin/sh\nexec {} -I -m {} "$@"\n', sys.executable, module)
         install_file(_AGENT_DIRECTORY / name, launcher, mode=0o755)
+    install_file(_PACEMAKER_DROP_IN, _PACEMAKER_ORDER)
 
     SHIM_SERVICE.start(should_restart=has_new_token or has_new_settings)
     print(f"{SHIM_SERVICE.name}.service is running: {config.token.host} can log in at {config.listen}")

@@ -10,6 +10,7 @@ from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import ARMED
 from storage_model.shell import format_command, join_lines
+from target.api.commands.hosts import format_setup_line
 from target.api.commands.pair import VOLUME_ACTIVATE, ActivateRequest, ActivateResult
 from target.api.commands.stores import (
     VOLUME_ACCEPT,
@@ -338,10 +339,8 @@ def _format_grown(result: VolumeGrowResult) -> str:
     return join_lines(
         (
             f"volume {result.name} {change} at {' and '.join(result.sites)}{later}",
-            "On each Linux host that uses it, run these commands, and then grow the file system:",
-            "  iscsiadm -m session --rescan",
-            format_command("  multipathd resize map {}", result.wwid),
-            "  multipathd reconfigure",
+            "# Run this line for each Linux host that has the volume, even a standby. Then grow the file system:",
+            format_setup_line(),
         )
     )
 

@@ -115,6 +115,7 @@ async def inspect_site(context: Context, request: _HostRequest) -> _SiteFacts:
             units[volume.lun].identity.linux_wwid,
             needs_shim=volume.quorum and volume.name in passive,
             is_migrated=units[volume.lun].identity.serial.startswith(MIGRATED_PREFIX),
+            needs_reattach=context.array.server.attachments.is_stale(request.name, units[volume.lun]),
         )
         for volume in known
     )

@@ -1,7 +1,6 @@
 """The machines of the soak test, set up with the commands of the guides and with default settings."""
 
 import asyncio
-import re
 from contextlib import AsyncExitStack
 from pathlib import Path
 
@@ -16,7 +15,6 @@ from tests.system.linux.guide_machines import (
     PLACEHOLDERS,
     WITNESS_ADDRESS,
     GuideMachines,
-    make_setup_script,
 )
 
 SITES = ("berlin", "paris")
@@ -99,9 +97,7 @@ class SoakMachines(GuideMachines):
     async def _add_host(self, number: int, name: str, wwids: dict[str, str], files: GuestFiles) -> None:
         host = await self.boot_host(number, name, files)
         initiator = f"iqn.1993-08.org.debian:{name}"
-        output = await self.run("berlin", f"host add {initiator} --near {HOSTS[name]} --group cluster --volume db")
-        (host.share / "setup.sh").write_text(make_setup_script(output))
+        host_add = f"host add {initiator} --near {HOSTS[name]} --group cluster --volume db --script"
+        (host.share / "setup.sh").write_text(await self.run("berlin", host_add))
         volumes = " ".join(f"{volume}={wwid}" for volume, wwid in wwids.items())
-        await host.start(
-            initiator, "soak_host.sh", VOLUMES=volumes, QUORUM=re.findall(r"/dev/disk/by-path/\S+", output)[0]
-        )
+        await host.start(initiator, "soak_host.sh", VOLUMES=volumes, QUORUM="/dev/pairvol/quorum")

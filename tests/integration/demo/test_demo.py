@@ -96,7 +96,7 @@ def test_demo_fits_two_screens_and_keeps_usable_sites(tmp_path: Path) -> None:
         for volume, state in final_states.items():
             assert re.search(rf"^{volume} .* {state}", status, re.MULTILINE), status
         assert "berlin" in run_printed(demo.read_until(" events"))
-        assert "iscsiadm" in run_printed(demo.read_until(" host add "))
+        assert "--script" in run_printed(demo.read_until(" host add "))
         with open_printed(demo.read_until("iscsi://")) as berlin, open_printed(demo.read_until("iscsi://")) as paris:
             assert berlin.send(RESERVE).is_good
             assert not paris.send(RESERVE).is_good

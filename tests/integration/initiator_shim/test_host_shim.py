@@ -158,17 +158,18 @@ async def test_host_add_prints_the_shim_and_the_login_through_it(lab: QuorumSite
     assert refused.status == 2 and refused.error.endswith("add --near berlin or --near paris\n")
     assert "shim" not in await lab.run(f"host add {NODE}-reader --volume quorum --read-only")
 
-    login = re.compile(r"-T (\S+) -p (\S+),\d+ -o new")
+    login = re.compile(r"-T (\S+) -p (\S+),\d+")
     text = await lab.run(f"host add {NODE} --volume quorum --near paris")
     (command,) = re.findall(r"^echo \w+ \| pairvol shim --systemd -$", text, re.MULTILINE)
     assert login.findall(text) == [(paris.iqn, "127.0.0.1:3261")]
-    assert f"/dev/disk/by-path/ip-127.0.0.1:3261-iscsi-{paris.iqn}-lun-0" in text
-    assert "multipath" not in text and "iscsid.conf" not in text
+    assert "PAIRVOL" not in await lab.run("host set node1 --script"), "the host needs no multipath settings"
 
     await lab.run("volume add data 8M --active-passive")
     text = await lab.run("host set node1 --volume data")
     assert login.findall(text) == [(berlin.iqn, f"127.0.0.1:{berlin.port}"), (paris.iqn, "127.0.0.1:3261")]
-    assert command in text and text.count("multipath -a") == 1
+    assert command in text
+    script = await lab.run("host set node1 --script")
+    assert re.findall(r'"\$@" (\w+) 3\w+ (\w+)', script) == [("quorum", "quorum"), ("data", "data")]
 
 
 async def test_discovery_through_the_shim_lists_no_path_around_it(lab: QuorumSites) -> None:
@@ -232,18 +233,16 @@ async def test_shim_of_a_read_only_host_does_not_start(lab: QuorumSites) -> None
     await assert_shim_fails(f"is read-only.*pairvol host set {NODE} --no-read-only", node1.token)
 
 
-async def test_host_set_prints_the_removal_of_a_login_through_the_former_shim(lab: QuorumSites) -> None:
-    removal = "".join(
-        f"iscsiadm -m node -p 127.0.0.1:3261 {verb} || [ $? = 21 ]\n" for verb in ("--logout", "-o delete")
-    )
+async def test_host_set_announces_the_logout_from_the_former_shim(lab: QuorumSites) -> None:
+    removal = "must log out of its old shim"
     assert removal not in await lab.run(f"host add {NODE} --volume quorum --near berlin")
     assert removal not in await lab.run("host set node1 --near berlin")
 
     text = await lab.run("host set node1 --near paris")
-    assert text.index(removal) < text.index("pairvol shim --systemd") < text.index("-o new")
+    assert removal in text and "pairvol shim --systemd" in text
 
     text = await lab.run("host set node1 --read-only")
-    assert text.index(removal) < text.index(f"-p 127.0.0.1:{lab.sites.paris.port},")
+    assert removal in text and f"-p 127.0.0.1:{lab.sites.paris.port}," in text
     assert "pairvol shim" not in text
 
 

@@ -19,7 +19,7 @@ from storage_model.errors import UserError
 from storage_model.options.secret import Secret
 from target.api.array_report import ArrayReport
 from target.api.protocol import JsonObject
-from target.cli.commands.host import format_multipath_conf
+from target.cli.host_setup.multipath import list_sections
 from target.testing.harness.processes import ROOT
 from target.testing.harness.waiting import wait_until
 from tests.support.client_tools import run_tool
@@ -128,43 +128,22 @@ async def test_set_changes_a_host_at_both_sites_but_creates_none(sites: HandWrit
     assert await list_hosts(a, "near") == 2 * [{NODE: "array 30096"}]
 
 
-async def test_set_prints_only_the_commands_for_its_change_and_is_logged_as_itself(sites: HandWrittenSites) -> None:
-    async def list_commands(*options: str) -> list[str]:
-        status, output, error = await local_cli(sites.a.state, "host", "set", NODE, *options)
-        assert status == 0 and format_multipath_conf() not in output, error
-        assert ("Existing sessions stay logged in" in output) is ("--new-secret" in options)
-        return [re.sub(r" -m node -T \S+", "", line) for line in re.findall(r"(?m)^(?:iscsiadm|multipath).*", output)]
-
+async def test_set_prints_the_setup_line_and_is_logged_as_itself(sites: HandWrittenSites) -> None:
     await manage(sites.a.state, "host add", name=NODE, volumes=["db"])
-    rotation = await list_commands("--new-secret")
-    host = await manage(sites.a.state, "host set", name=NODE)
-    update = "iscsiadm -o update -n node.session.auth."
-    settings = "authmethod -v CHAP", f"username -v {NODE}", f"password -v {host['chap']['secret']}"
-    assert rotation == 2 * [update + each for each in settings]
-    assert await list_commands("--near", "30096") == []
-    *wwids, rescan = await list_commands("--volume", "log")
-    assert f"multipath -a {host['sites'][0]['volumes'][0]['wwid']}" in wwids and rescan.endswith("--rescan")
-    await list_commands("--mutual")
-    settings = "username_in -v ''", "password_in -v ''", "authmethod -v None"
-    assert await list_commands("--no-chap", "--accept", f"security:{NODE}") == 2 * [update + each for each in settings]
+    output = (await local_cli(sites.a.state, "host", "set", NODE, "--new-secret")).output
+    assert "Existing sessions stay logged in" in output
+    assert output.endswith(f"\n(pairvol host set {NODE} --script || echo exit 1) | ssh HOST sh\n")
     assert f"host set {NODE} (new_secret) by" in (await local_cli(sites.a.state, "events")).output
 
 
-async def test_each_printed_login_selects_one_portal_and_iscsid_conf_follows_the_account(
-    sites: HandWrittenSites,
-) -> None:
-    added = (await local_cli(sites.a.state, "host", "add", NODE, "--volume", "db", "--mutual")).output
-    nodes = re.findall(r"(?m)^(.* -p \S+) -o new$", added)
-    assert added.splitlines()[-2:] == [f"{node} --login || [ $? = 15 ]" for node in nodes]
+async def test_script_option_prints_a_script_or_nothing(sites: HandWrittenSites) -> None:
+    for option in ("--dry-run", "--json", "--volume=missing"):
+        refused = await local_cli(sites.a.state, "host", "add", NODE, "--script", option)
+        assert (refused.status, refused.output) == (2, "")
 
-    session = await log_in(sites.b, await manage(sites.a.state, "host set", name=NODE))
-    changed = (await local_cli(sites.a.state, "host", "set", NODE, "--new-secret", "--force")).output
-    session.close()
-    assert re.findall(r"(?m)^(.*) --log(?:in|out)", changed) == 2 * [nodes[1]]
-
-    for output in (added, changed):
-        updates = dict(re.findall(r"-o update -n (\S+) -v (\S+)", output))
-        assert dict(re.findall(r"(?m)^(node\S+) = (.*)", output)) == {"node.startup": "automatic"} | updates
+    script = (await local_cli(sites.a.state, "host", "add", NODE, "--volume", "db", "--script")).output
+    assert script.startswith("(") and script.endswith("\n)\n")
+    assert (await local_cli(sites.a.state, "host", "set", NODE, "--script")).output == script
 
 
 async def test_first_rule_keeps_hosts_that_are_logged_in_and_a_refusal_changes_nothing(sites: HandWrittenSites) -> None:
@@ -220,15 +199,12 @@ async def test_hosts_change_at_each_site_alone_and_are_merged_when_it_returns(si
 @pytest.mark.slow
 async def test_printed_account_works_at_every_printed_portal(sites: HandWrittenSites, require_tool: Any) -> None:
     added = await local_cli(sites.a.state, "host", "add", NODE, "--volume", "db", "log", "--mutual")
-    assert added.status == 0 and format_multipath_conf() in added.output
-    wwids = [volume["wwid"] for volume in (await manage(sites.a.state, "volume list"))["volumes"]]
-    assert set(wwids) <= set(re.findall(r"^multipath -a (\S+)$", added.output, re.MULTILINE))
-    settings = dict(re.findall(r"-n node.session.auth.(\S+) -v (\S+)", added.output))
-    paths = re.findall(r"-T (\S+) -p (\S+),1 -o new", added.output)
+    settings = dict(re.findall(r"(?m)^  (.*CHAP \w+): (\S+)", added.output))
+    paths = re.findall(r"-T (\S+) -p (\S+),1", added.output)
     assert len(paths) == 2
     for target, portal in paths:
-        url = f"iscsi://{settings['username']}%{settings['password']}@{portal}/{target}/1"
-        url += f"?target_user={settings['username_in']}&target_password={settings['password_in']}"
+        url = f"iscsi://{settings['CHAP user']}%{settings['CHAP secret']}@{portal}/{target}/1"
+        url += f"?target_user={settings['mutual CHAP user']}&target_password={settings['mutual CHAP secret']}"
         assert "PAIRVOL" in await run_tool(require_tool("iscsi-inq"), "-i", NODE, url)
     listed = (await local_cli(sites.b.state, "host", "list")).output
     assert re.search(rf"{NODE}  -  +read-write  mutual  array \d+: \d, array 30095: \d  db, log", listed)
@@ -239,4 +215,4 @@ async def test_printed_account_works_at_every_printed_portal(sites: HandWrittenS
 
 
 def test_printed_multipath_configuration_is_the_documented_one() -> None:
-    assert format_multipath_conf() in (ROOT / "target/docs/multipath.md").read_text()
+    assert list_sections()[0].text in (ROOT / "target/docs/multipath.md").read_text()

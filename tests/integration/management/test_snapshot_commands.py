@@ -152,16 +152,13 @@ async def test_restore_of_an_active_active_group_survives_a_kill_and_admits_no_w
 
 async def test_restore_prints_the_commands_for_hosts_only_if_the_wwids_change(sites: ManagedSites) -> None:
     berlin = sites.berlin
-    old = (await berlin.manage("volume add", name="db", size="1MiB"))["wwid"]
+    await berlin.manage("volume add", name="db", size="1MiB")
     await berlin.manage("snapshot create", name="db", snapshot="one")
     kept = await berlin.cli("snapshot", "restore", "db", "one", "--force", "--keep-wwid")
-    assert kept.status == 0 and "multipath" not in kept.output
+    assert kept.status == 0 and "--script" not in kept.output
     output = (await berlin.cli("snapshot", "restore", "db", "one", "--force")).output
-    (new,) = await list_wwids(berlin)
-    flush, delete, add, rescan = (line for line in output.partition("\n\n")[2].splitlines() if line[:1].isalpha())
-    assert flush == f"multipath -f {old} || [ ! -e /dev/disk/by-id/dm-uuid-mpath-{old} ]"
-    assert (add, rescan) == (f"multipath -a {new}", "iscsiadm -m session --rescan")
-    assert delete.replace(old, "WWID") in (ROOT / "target/docs/restoring.md").read_text()  # which a Linux guest runs
+    line = output.splitlines()[-1].replace("IQN", "node1").replace("HOST", "node1")
+    assert f"berlin$ {line}" in (ROOT / "target/docs/restoring.md").read_text()  # which a Linux guest runs
 
 
 async def test_overlooked_host_is_rejected_at_both_sites_until_the_printed_command(sites: ManagedSites) -> None:
@@ -186,8 +183,10 @@ async def test_overlooked_host_is_rejected_at_both_sites_until_the_printed_comma
     assert f"{HOST} corrupts db at berlin, db at paris if it has not detached" in refused.error
     assert contents(berlin, "db") == contents(paris, "db") == b"aaa"
 
+    assert "reattach_command='pairvol host reattach" in (await berlin.cli("host", "set", HOST, "--script")).output
     done = await berlin.cli(*command.split()[1:])
-    assert f"multipath -a {(await list_wwids(berlin))[0]}" in done.output
+    assert f"pairvol host set {HOST} --script" in done.output
+    assert "reattach_command=''" in (await berlin.cli("host", "set", HOST, "--script")).output
     assert [await write(session, 0, 0, b"d") for session in sessions] == [None, None]
     assert not (await paris.manage("host reattach", name=HOST.partition(":")[2]))["is_changed"]
 

@@ -77,7 +77,7 @@ async def test_volume_grows_at_both_sites_and_bad_input_changes_nothing(arrays: 
 
     grown = await local_cli(b.state, "volume", "grow", "db", "8M")
     assert grown.status == 0 and grown.output.startswith("volume db has grown from 4.0 MiB to 8.0 MiB at "), grown
-    assert "multipathd resize map 36" in grown.output and await capacity(a) == await capacity(b) == 8 * MIB
+    assert "host set IQN --script" in grown.output and await capacity(a) == await capacity(b) == 8 * MIB
     assert not (await grow(a, "db", "8M"))["is_changed"]
 
     os.truncate(a.state / "db.vol", 16 * MIB)

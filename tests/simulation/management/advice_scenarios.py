@@ -17,7 +17,7 @@ from storage_model.process.locations import ISCSI_SOCKET
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.scsi_task import ScsiStatus
 from target.api.advice import format_chain
-from target.api.commands.hosts import advise_reattach
+from target.api.commands.hosts import advise_reattach, format_setup_line
 from target.health import advice as planned_advice
 from target.management.pair_control.group_advice import (
     advise_recreation,
@@ -126,7 +126,7 @@ async def empty_file_of_a_volume_with_snapshots_can_be_accepted(world: World) ->
     await berlin.start_and_wait()
     await expect_loss(world, "volume accept solo", "get other data")
     output = await world.must("volume accept solo --force")
-    assert f"multipath -f {old_wwid}" in output and f"multipath -a {_read_wwid(world, 'solo')}" in output
+    assert format_setup_line() in output and _read_wwid(world, "solo") in output
     assert await has_data(world, "solo", bytes(len(GOOD_DATA))) and _read_wwid(world, "solo") != old_wwid
 
 
@@ -136,7 +136,7 @@ async def takeover_with_a_new_wwid_prints_the_steps_and_health_names_a_refused_h
     old_wwid = _read_wwid(world, "db")
     output = await world.must("pair takeover db --force --incomplete")
     command = advise_reattach(NODE, ["db"]).format()
-    assert f"multipath -f {old_wwid}" in output and f"multipath -a {_read_wwid(world, 'db')}" in output
+    assert format_setup_line() in output and _read_wwid(world, "db") != old_wwid
     assert command in output
     server = world.sites["berlin"].array.server
     server.nexus_established(nexus := ITNexus(NODE, bytes(6)))
@@ -295,8 +295,7 @@ async def secondary_without_the_restored_wwid_fails_its_paths_until_the_resync(w
     for site in world.sites:
         health = (await world.pairvol("health", site)).output
         assert "SPLIT BRAIN" in health and "refused at paris" in health and "both sites now use" not in health, health
-    old_wwid = _read_wwid(world, "db", "paris")
-    assert f"multipath -f {old_wwid}" in await world.must("pair resync db --from berlin --force --wait")
+    assert format_setup_line() in await world.must("pair resync db --from berlin --force --wait")
     await world.must("pair split db")
     assert await has_data(world, "db", GOOD_DATA, "paris")
 

@@ -18,7 +18,7 @@ from tests.system.clusters.sites import SITE_NAMES, SITES, ClusterSites
 from tests.system.linux.debian_testing import debian_testing
 from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import GuestFiles, guest_files, run_tool
-from tests.system.linux.guide_machines import PLACEHOLDERS, Command, list_commands, make_setup_script
+from tests.system.linux.guide_machines import PLACEHOLDERS, Command, list_commands
 
 RECOVERY_SECONDS = 300.0
 LONG_FAULT_SECONDS = 40
@@ -163,7 +163,10 @@ class QuorumCluster:
                 self.wwid = PLACEHOLDERS["WWID"].findall(output)[0]
             for node in self.nodes:
                 if re.search(f"host add .*:{node.name}", command.text):
-                    await node.run(make_setup_script(output))
+                    await self.set_up_host(node, command)
+
+    async def set_up_host(self, node: Node, host_add: Command) -> None:
+        await node.run(await self.run(Command(host_add.machine, f"{host_add.text} --script")))
 
     async def write_files(self) -> None:
         """Write the files that the page shows to both nodes."""

@@ -5,6 +5,7 @@ import shutil
 
 from storage_model.process.version import PREVIOUS_RELEASE, RELEASE
 from tests.system.clusters.quorum_cluster import Node, QuorumCluster
+from tests.system.linux.guide_machines import Command
 from tests.upgrade.history import export_release
 
 _SOURCE = "/opt/pairvol/source"
@@ -18,6 +19,12 @@ class PreviousCluster(QuorumCluster):
 
     def _fill_in(self, text: str) -> str:
         return _STATEMENTS_OF_CHALLENGE.sub("", super()._fill_in(text))
+
+    async def set_up_host(self, node: Node, host_add: Command) -> None:
+        """Paste the section and the commands that the previous release prints in place of a script."""
+        printed = re.search(r"(?ms)^(devices \{$.*?^\})$(.*)", await self.run(host_add))
+        assert printed is not None
+        await node.run(f"cat >>/etc/multipath.conf <<'END'\n{printed[1]}\nEND{printed[2]}")
 
     async def install(self, node: Node) -> None:
         await super().install(node)

@@ -74,8 +74,9 @@ class ClusterSites(GuideMachines):
 
     async def add_host(self, initiator: str) -> str:
         """Give the volume to a host, and return the shell commands with which it logs in."""
-        printed = await self.cli(0, "host", "add", initiator, "--volume", PAIR)
-        return printed[printed.index("# Then log in") :]
+        printed = await self.cli(0, "host", "add", initiator, "--volume", PAIR, "--script")
+        # Only the logins, because these hosts try their own multipath settings.
+        return printed.replace("set_up_host </dev/null", "each_login store_login; each_login log_in")
 
     async def stop(self) -> None:
         # Both at once, because each array waits for its hosts to log out.

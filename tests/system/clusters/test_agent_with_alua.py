@@ -23,7 +23,7 @@ from tests.system.clusters.quorum_cluster import (
 )
 from tests.system.clusters.records import measure, missing, parse, parse_errors
 from tests.system.clusters.sites import ClusterSites, address
-from tests.system.linux.guide_machines import PLACEHOLDERS, HostMachine, make_setup_script
+from tests.system.linux.guide_machines import PLACEHOLDERS, HostMachine
 
 pytestmark = pytest.mark.system
 
@@ -93,15 +93,16 @@ async def owner(require_root: None, tmp_path_factory: pytest.TempPathFactory) ->
             added = await sites.cli(0, "volume", "add", name, "64M", "--active-passive", "--group=shop")
             wwids.append(PLACEHOLDERS["WWID"].findall(added)[0])
 
-        setup = make_setup_script(await sites.cli(0, "host", "add", NODE, "--near=berlin", "--group=shop"))
-        (token,) = re.findall(r"^echo (ps1\w+)", setup, re.MULTILINE)
+        setup = await sites.cli(0, "host", "add", NODE, "--near=berlin", "--group=shop", "--script")
+        (token,) = re.findall(r"^shim_token=(ps1\w+)", setup, re.MULTILINE)
         shim = Shim(directory, token, "--listen", SHIM, name="shim", wrapper=sites.arrays["berlin"].inside())
         await sites.cleanup.enter_async_context(running(shim))
 
         host = await sites.boot_host(1, "node1", files)
         await host.start(NODE)
         node = Owner(sites, host, wwids)
-        await node.run(setup.replace(f"echo {token} | pairvol shim --systemd -", "").replace("127.0.0.1:3261", SHIM))
+        ignore_shim_command = "pairvol() { cat >/dev/null; }\n"
+        await node.run(ignore_shim_command + setup.replace("127.0.0.1:3261", SHIM))
         await node.start()
         yield node
     finally:

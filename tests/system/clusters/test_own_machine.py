@@ -9,7 +9,7 @@ import pytest_asyncio
 
 from tests.system.clusters.quorum_cluster import Node
 from tests.system.clusters.two_machines import empty_machines
-from tests.system.linux.guide_machines import PLACEHOLDERS, make_setup_script
+from tests.system.linux.guide_machines import PLACEHOLDERS
 
 pytestmark = [pytest.mark.system, pytest.mark.asyncio(loop_scope="module")]
 
@@ -102,7 +102,7 @@ async def test_rule_ends_with_its_volume(machine: Node) -> None:
 async def test_host_on_the_arrays_machine_writes_until_its_shutdown(machine: Node) -> None:
     wwid = PLACEHOLDERS["WWID"].findall(await machine.run("pairvol volume add shop 64M"))[0]
     await machine.run(
-        make_setup_script(await machine.run("pairvol host add iqn.1993-08.org.debian:node1 --volume shop"))
+        "(pairvol host add $(grep ^Init /etc/iscsi/initiatorname.iscsi) --volume shop --script || echo exit 1) | sh"
     )
     await machine.run(f"""
         udevadm wait --timeout=60 /dev/mapper/{wwid}

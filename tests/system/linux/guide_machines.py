@@ -117,11 +117,10 @@ class ArrayMachine:
         await self.namespace.stop()
 
 
-def make_setup_script(host_add_output: str) -> str:
-    """Return a script that adds the section and runs the commands that ``pairvol host add`` has printed."""
-    printed = re.search(r"^(devices \{$.*?^\})$(.*)", host_add_output, re.MULTILINE | re.DOTALL)
-    assert printed is not None, host_add_output
-    return f"cat >>/etc/multipath.conf <<'END'\n{printed[1]}\nEND{printed[2]}"
+def parse_setup_line(text: str) -> tuple[str, str] | None:
+    """Return the array's command and the host's name, if ``text`` is a line that sets up a host through ssh."""
+    line = re.fullmatch(r"\((.* --script) +\|\| +echo exit 1\) +\| +ssh (\w+) sh", text)
+    return (line[1], line[2]) if line else None
 
 
 class HostMachine:
@@ -139,9 +138,9 @@ class HostMachine:
         self._step = await self.guest.start(script, {**identity, **variables})
         await self._step.announces("ready")
 
-    async def start_writing(self, initiator: str, wwid: str, host_add_output: str) -> None:
-        """Start the host, apply the output of ``pairvol host add``, and start writing records."""
-        (self.share / "setup.sh").write_text(make_setup_script(host_add_output))
+    async def start_writing(self, initiator: str, wwid: str, setup_script: str) -> None:
+        """Start the host, run the output of ``pairvol host add --script``, and start writing records."""
+        (self.share / "setup.sh").write_text(setup_script)
         await self.start(initiator, "records_on_multipath.sh", WWID=wwid)
         await self.until_next_record()
 
@@ -155,6 +154,12 @@ class HostMachine:
         """Run a shell command, and return its exit status and its output."""
         (self.share / "command.sh").write_text(command)
         return int(await self.ask("command")), self._output
+
+    async def run_setup(self, script: str) -> tuple[int, str]:
+        """Like :meth:`run`, but pipe the output of ``pairvol host add --script`` into sh, as ssh would."""
+        assert script.startswith("("), script
+        (self.share / "piped.sh").write_text(script)
+        return await self.run("cat /share/piped.sh | sh")
 
     async def read(self, what: str) -> str:
         """Return the ``reservations`` that the arrays report, or the ``records`` on the disk."""

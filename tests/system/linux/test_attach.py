@@ -1,21 +1,25 @@
-"""A host with systemd attaches to two default sites, by discovery or with the printed commands, and reboots."""
+"""A host with systemd attaches to two default sites, by discovery or with its setup script, and reboots."""
 
 import re
+import struct
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 
 import pytest
 import pytest_asyncio
 
+from tests.support.pages import page
 from tests.system.clusters.quorum_cluster import EmptySites, Node, node_files
 from tests.system.clusters.sites import SITES, ClusterSites, address
 from tests.system.linux.guest import StepFailed
-from tests.system.linux.guide_machines import PLACEHOLDERS, list_commands, make_setup_script
+from tests.system.linux.guide_machines import PLACEHOLDERS, list_commands
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 HOST = "iqn.1993-08.org.debian:node1"
 PORTALS = ["10.99.0.1:3260,1", "10.99.0.2:3260,2"]
+PARTITION_TABLE = struct.pack("<450xB3xII48xH", 0x83, 2048, 8192, 0xAA55)
+"""A master boot record with one Linux partition."""
 
 
 @pytest_asyncio.fixture(loop_scope="session")
@@ -56,19 +60,24 @@ async def list_portals(node: Node, mode: str = "session") -> list[str]:
     return sorted(re.findall(r"[\d.]+:\d+,\d+", await node.run(f"iscsiadm -m {mode}")))
 
 
-async def run_twice(node: Node, printed: str, first: str = "") -> None:
-    """Run the host's commands in the output of a command twice, under ``set -e`` and after ``first``."""
-    commands = re.findall(r"(?m)^ *(?:iscsiadm|multipathd?|systemctl|echo|for) .*", printed)
-    assert commands, printed
-    await node.run("\n".join(["set -x", first, *commands, *commands]))
+async def set_up(sites: ClusterSites, node: Node, *options: str, first: str = "") -> str:
+    """Pipe the script of ``host add`` into the host's sh twice, after the command ``first``. Raises StepFailed."""
+    (node.share / "setup.sh").write_text(await sites.cli(0, "host", "add", HOST, *options, "--force", "--script"))
+    return await node.run(f"{first}\ncat /share/setup.sh | sh\ncat /share/setup.sh | sh")
+
+
+async def count_paths(node: Node, volume: str) -> int:
+    return int(await node.run(f"ls /sys/block/$(basename $(realpath /dev/pairvol/{volume}))/slaves | wc -l"))
 
 
 async def test_host_that_discovers_survives_the_loss_of_either_site(sites: ClusterSites, node: Node, wwid: str) -> None:
     """one discovery and one login, a second discovery, a reboot, and the loss of each site"""
     printed = await sites.cli(0, "host", "add", HOST, "--volume", "db")
-    settings = "".join(re.findall(r"(?m)^node\.\S+ = .*\n", printed))
-    await node.run(f"cat >>/etc/iscsi/iscsid.conf <<'END'\n{settings}END")
-    await node.run(make_setup_script(printed).partition("# Then log in")[0])
+    (secret,) = re.findall(r"CHAP secret: (\S+)", printed)
+    (block,) = (each for each in page("target/docs/multipath.md").blocks if "node.startup" in each.text)
+    await node.run(f"cat >>/etc/iscsi/iscsid.conf <<'END'\n{block.text.replace('SECRET', secret)}\nEND")
+    await set_up(sites, node)
+    await node.run("iscsiadm -m node --logoutall=all; iscsiadm -m node -o delete")
 
     discovery, login = list_commands("multipath", "Attach by discovery")
     discover_at = [discovery.text.replace("192.0.2.1", address(site)) for site in SITES]
@@ -98,51 +107,95 @@ async def test_host_that_discovers_survives_the_loss_of_either_site(sites: Clust
         await until_two_paths(node, wwid)
 
 
-async def test_printed_commands_can_be_repeated_and_survive_a_reboot(
-    sites: ClusterSites, node: Node, wwid: str
-) -> None:
-    """the commands for a new host, a new secret, a larger volume and a restore, each twice"""
-    printed = await sites.cli(0, "host", "add", HOST, "--volume", "db", "--mutual")
-    await node.run(make_setup_script(printed))
+async def test_script_applies_each_change_and_survives_a_reboot(sites: ClusterSites, node: Node, wwid: str) -> None:
+    """the script for a new host, a new secret, and a new, grown and restored volume, each twice"""
+    await node.write_file("/etc/multipath.conf", "defaults {\n  user_friendly_names yes\n}\n")
+    assert "/dev/pairvol/db is ready" in await set_up(sites, node, "--volume", "db", "--mutual")
+    assert f"mpatha ({wwid})" in await node.run("multipath -ll")
+    (node.share / "table").write_bytes(PARTITION_TABLE)
+    await node.run("dd if=/share/table of=/dev/pairvol/db conv=fsync; kpartx -as -p -part /dev/mapper/mpatha")
+    use = "exec 5</dev/pairvol/db-part1"
+
     sessions = await node.run("iscsiadm -m session")
-    await sites.kill_array(1)
-    await run_twice(node, printed)
-    await sites.start_array(1)
-    await sites.until_whole()
+    await sites.cli(0, "volume", "add", "logs", "16M", "--active-active")
+    await sites.cli(0, "volume", "grow", "db", "128M")
+    await set_up(sites, node, "--volume", "logs", first=use)
+    assert int(await node.run("blockdev --getsize64 /dev/pairvol/db")) == 128 << 20
+    assert await count_paths(node, "db") == await count_paths(node, "logs") == 2
+
+    with pytest.raises(StepFailed, match=r"failed to log in: .* old CHAP account.* in use"):
+        await set_up(sites, node, "--new-secret", first=use)
     assert await node.run("iscsiadm -m session") == sessions
 
-    await run_twice(node, await sites.cli(0, "host", "set", HOST, "--new-secret", "--force"))
-    await reboot(node)
-    await until_two_paths(node, wwid)
-
-    await run_twice(node, await sites.cli(0, "volume", "grow", "db", "128M"))
-    assert int(await node.run(f"blockdev --getsize64 /dev/mapper/{wwid}")) == 128 << 20
+    # The grown map must accept a new path, and keep its other one.
+    await node.run(f"iscsiadm -m node -p {PORTALS[0]} --logout")
+    with pytest.raises(StepFailed, match=f"{PORTALS[1]} has an old CHAP account"):
+        await set_up(sites, node, first=use)
+    await node.until("[ $(multipath -ll mpatha | grep -c 'active ready') = 2 ]")
+    await set_up(sites, node)
 
     await sites.cli(0, "snapshot", "create", "db", "one")
-    restored = await sites.cli(0, "snapshot", "restore", "db", "one", "--force")
-    removal, _, addition = restored.partition("pairvol host reattach")
-    with pytest.raises(StepFailed, match="in use"):
-        await run_twice(node, removal, first=f"exec 5</dev/mapper/{wwid}")
-    await run_twice(node, removal)
-    await run_twice(node, await sites.cli(0, "host", "reattach", HOST, "--force"))
-    await until_two_paths(node, PLACEHOLDERS["WWID"].findall(addition)[0])
+    await sites.cli(0, "snapshot", "restore", "db", "one", "--force")
+    with pytest.raises(StepFailed, match=r"failed to remove the old disks: .* in use"):
+        await set_up(sites, node, first=use)
+    with pytest.raises(StepFailed, match=f"pairvol host reattach {HOST} --volume db --accept"):
+        await set_up(sites, node)
+    assert wwid not in await node.run("multipath -ll; multipathd show maps")
+    await sites.cli(0, "host", "reattach", HOST, "--force")
+    await set_up(sites, node, first="exec 5</dev/pairvol/logs")
+    await node.run("head -c 512 /dev/pairvol/db-part1 >/dev/null")
+    assert await count_paths(node, "db") == 2
 
-    await node.run("iscsiadm -m node --logoutall=all")
-    with pytest.raises(StepFailed, match="authorization failure"):
-        await run_twice(node, printed)  # with the old secret
-
-
-async def test_commands_for_a_shim_can_be_repeated_and_survive_a_reboot(sites: ClusterSites, node: Node) -> None:
-    """the commands that set up a shim, move it to the other site and remove it, each twice"""
-    await sites.cli(0, "volume", "add", "quorum", "16M", "--quorum")
-    await run_twice(node, await sites.cli(0, "host", "add", HOST, "--volume", "quorum", "--near", "berlin"))
-    assert await list_portals(node) == ["127.0.0.1:3261,1"]
-
-    moved = await sites.cli(0, "host", "set", HOST, "--near", "paris", "--force")
-    await run_twice(node, moved)
+    await node.run("cp /share/setup.sh /root/last.sh")
     await reboot(node)
-    await node.until(f"[ -e {moved.split()[-1]} ]")
-    assert await list_portals(node) == ["127.0.0.1:3261,2"]
+    await node.until("[ -e /dev/pairvol/db-part1 ] && [ $(multipath -ll | grep -c 'active ready') = 4 ]")
+    await sites.kill_array(1)
+    assert "/dev/pairvol/db is ready" in await node.run("sleep 1; cat /root/last.sh | sh")
 
-    await run_twice(node, await sites.cli(0, "host", "set", HOST, "--read-only", "--force"))
+    await node.run(f"iscsiadm -m node -p {PORTALS[0]} --logout")
+    with pytest.raises(StepFailed, match="authorization failure"):
+        await node.run("sed 's/^chap_secret=/&x/' /root/last.sh | sh")
+
+
+async def test_script_sets_up_moves_and_removes_a_shim(sites: ClusterSites, node: Node) -> None:
+    """the script for a shim, beside a running service, after a restore, for the other site and without the shim"""
+    await sites.cli(0, "volume", "add", "quorum", "16M", "--quorum", "--group", "shop")
+    await set_up(sites, node, "--group", "shop", "--near", "berlin")
+    assert await list_portals(node) == ["127.0.0.1:3261,1"]
+    await node.run("systemctl unmask pacemaker; systemctl show -p After pacemaker | grep pairvol-shim")
+    await node.run("systemctl mask pacemaker")
+
+    await sites.cli(0, "volume", "add", "data", "16M", "--active-passive", "--group", "shop")
+    await set_up(sites, node, "--group", "shop")
+    assert await count_paths(node, "data") == 2
+
+    # The resource agent keeps a path without its key out of the map.
+    use = "exec 5</dev/pairvol/data"
+    show_state = "iscsiadm -m session; systemctl show -p MainPID pairvol-shim"
+    state = await node.run(show_state)
+    await node.run("multipathd del path $(basename $(realpath /dev/disk/by-path/ip-10.99.0.2:*-lun-1))")
+    await sites.cli(0, "volume", "grow", "data", "32M")
+    await set_up(sites, node, first=use)
+    assert await count_paths(node, "data") == 1
+    assert await node.run(show_state) == state
+
+    await sites.cli(0, "snapshot", "create", "shop", "one")
+    await sites.cli(0, "snapshot", "restore", "shop", "one", "--force")
+    with pytest.raises(StepFailed, match="pairvol host reattach"):
+        await set_up(sites, node)
+    await sites.cli(0, "host", "reattach", HOST, "--force")
+    await set_up(sites, node)
+    assert await count_paths(node, "data") == 2
+    assert (await node.run("multipath -ll")).count("PAIRVOL") == 1
+
+    for change in ("--new-secret", "--near=paris"):
+        with pytest.raises(StepFailed, match=r"failed to set up the services: .* in use"):
+            await set_up(sites, node, change, first=use)
+    assert await node.run(show_state) == state
+    await set_up(sites, node)
+    await reboot(node)
+    await node.until("[ -e /dev/pairvol/quorum ] && [ $(iscsiadm -m session | wc -l) = 2 ]")
+    assert await list_portals(node) == [PORTALS[0], "127.0.0.1:3261,2"]
+
+    await set_up(sites, node, "--read-only")
     assert await list_portals(node) == PORTALS

@@ -21,7 +21,7 @@ from tests.system.linux.guide_machines import (
     GuideMachines,
     HostMachine,
     list_commands,
-    make_setup_script,
+    parse_setup_line,
 )
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
@@ -52,7 +52,6 @@ class Administrator:
         self.arrays = arrays
         self.hosts = hosts
         self._values = {"WITNESS_TOKEN": witness_token}
-        self._configured: set[str] = set()
 
     async def run(self, machine: str, command: str) -> str:
         """Run a command that must succeed, and return its output."""
@@ -67,17 +66,23 @@ class Administrator:
         return output
 
     async def follow(self, commands: list[Command]) -> None:
-        """Run the commands, and paste the output of each ``host add`` on its host, if that host exists."""
-        for machine, command, _ in commands:
+        """Run the commands, and set up the host of each ``host add``, if that host exists."""
+        for machine, command, shown in commands:
             if command.startswith("pairvol volume add"):
                 await self.until_health(machine, "HEALTHY")  # the command waits only 5 s for the first connection
-            output = await self.run(machine, command)
+            if setup := parse_setup_line(command):
+                await self._set_up_host(machine, *setup, is_rejected="host reattach" in "".join(shown))
+                continue
+
+            await self.run(machine, command)
             added = re.match(rf"pairvol host add {_IQN_PREFIX}(\w+)", command)
-            if added and added[1] in self._configured:
-                await self.run(added[1], output.partition("# Then log in:")[2])
-            elif added and added[1] in self.hosts:
-                await self.run(added[1], make_setup_script(output))
-                self._configured.add(added[1])
+            if added and added[1] in self.hosts:
+                await self._set_up_host(machine, f"{command} --script", added[1])
+
+    async def _set_up_host(self, site: str, command: str, host: str, *, is_rejected: bool = False) -> None:
+        _, script = await self.arrays[site].run(command)
+        status, output = await self.hosts[host].run_setup(script)
+        assert status == (3 if is_rejected else 0), output
 
     async def until_health(self, site: str, level: str) -> None:
         async def check_level() -> bool:

@@ -18,7 +18,6 @@ from tests.system.linux.guide_machines import (
     GuideMachines,
     HostMachine,
     list_commands,
-    make_setup_script,
 )
 
 pytestmark = pytest.mark.slow
@@ -99,17 +98,16 @@ async def test_disk_keeps_its_data_and_all_names_at_both_sites(
     (host.share / "db.img").rename(machines.directory / "db.img")
     await run(berlin, "ip address add 192.0.2.1/24 dev eth0")
 
-    added = await follow(berlin, "Replace the target")
+    await follow(berlin, "Replace the target")
     await run(host, "iscsiadm -m node --login")  # with the old node record
     await until_paths(host, wwid)
     assert await run(host, _DESCRIBE_PATHS) == before
-    assert f"multipath -a {wwid}" in added
 
     token = PLACEHOLDERS["JOIN_TOKEN"].findall(await run(berlin, "pairvol site token"))[0]
     await run(machines.paris, f"pairvol join --systemd paris {token} --address 192.0.2.2")
     await run(berlin, "pairvol volume set db --active-active")
     await run(host, f"multipath -f {wwid}; iscsiadm -m node --logout")
-    await run(host, make_setup_script(await run(berlin, f"pairvol host add {_NODE1}")))
+    await run(host, await run(berlin, f"pairvol host add {_NODE1} --script"))
     await until_paths(host, wwid, wwid)
     assert await run(host, _DESCRIBE_PATHS) == 2 * before
     assert (await run(host, "multipathd show maps raw format '%Q %F'")).split() == ["on", "immediate"]
@@ -128,7 +126,7 @@ async def test_multipath_shows_each_form_of_wwid_and_reinstates_its_path(machine
     for wwid in wwids:
         await run(berlin, f"pairvol volume add v{wwid[0]} 1M --group old --file /srv/{wwid[0]}.img --wwid {wwid}")
     await host.start(_NODE1)
-    await run(host, make_setup_script(await run(berlin, f"pairvol host add {_NODE1} --group old")))
+    await run(host, await run(berlin, f"pairvol host add {_NODE1} --group old --script"))
     await until_paths(host, *wwids)
 
     await run(host, "echo offline | tee /sys/block/sd?/device/state")

@@ -19,7 +19,7 @@ import pytest
 from target.testing.harness.waiting import wait_until
 from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import GUEST_PACKAGES, GuestFiles, guest_files
-from tests.system.linux.guide_machines import ArrayMachine, GuideMachines, HostMachine, make_setup_script
+from tests.system.linux.guide_machines import ArrayMachine, GuideMachines, HostMachine
 from tests.system.linux.network import Network
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
@@ -95,7 +95,7 @@ async def attach(host: HostMachine, site: ArrayMachine, *, should_format: bool) 
     """Start ``host``, mount both volumes of ``site`` there, and return their WWIDs."""
     await host.start(name_initiator(host))
     host_add = f"pairvol host add {name_initiator(host)} --volume data --volume log"
-    await run(host, make_setup_script(await run(site, host_add)))
+    await run(host, await run(site, f"{host_add} --script"))
     return await mount(host, site, should_format=should_format)
 
 

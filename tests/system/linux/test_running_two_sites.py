@@ -23,6 +23,7 @@ from tests.system.linux.guide_machines import (
     Command,
     GuideMachines,
     list_commands,
+    parse_setup_line,
 )
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
@@ -58,7 +59,6 @@ class MachinesUnderLoad(GuideMachines):
     def __init__(self, directory: Path, cleanup: AsyncExitStack) -> None:
         super().__init__(directory, cleanup)
         self.values: dict[str, str] = {}
-        self.outputs: dict[str, str] = {}
 
     async def start(self, files: GuestFiles) -> None:
         await self.start_network({"berlin": "192.0.2.1", "paris": "192.0.2.2"})
@@ -72,9 +72,12 @@ class MachinesUnderLoad(GuideMachines):
             text = text.replace(name, value)
         if text == "pairvol config check":
             await self.until_healthy()  # the upgrade of each site requires it
-        status, output = await (self.arrays | self.hosts)[command.machine].run(text)
+        if setup := parse_setup_line(text):
+            _, script = await self.arrays[command.machine].run(setup[0])
+            status, output = await self.hosts[setup[1]].run_setup(script)
+        else:
+            status, output = await (self.arrays | self.hosts)[command.machine].run(text)
         command.check(status, output)
-        self.outputs[text] = output
         if text.startswith("pairvol volume add logs"):
             self.values["LOGS_WWID"] = PLACEHOLDERS["WWID"].findall(output)[0]
         for name, pattern in PLACEHOLDERS.items():
@@ -97,8 +100,8 @@ class MachinesUnderLoad(GuideMachines):
 
     async def log_in_hosts(self) -> None:
         async def log_in(name: str) -> None:
-            (output,) = (output for command, output in self.outputs.items() if f":{name} " in command)
-            await self.hosts[name].start_writing(f"iqn.1993-08.org.debian:{name}", self.values["WWID"], output)
+            _, script = await self.arrays["berlin"].run(f"pairvol host set {name} --script")
+            await self.hosts[name].start_writing(f"iqn.1993-08.org.debian:{name}", self.values["WWID"], script)
 
         await asyncio.gather(*map(log_in, self.hosts))
 

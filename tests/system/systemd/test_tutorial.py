@@ -90,7 +90,7 @@ class Host:
         )
         self.paths = [
             f"driver=iscsi,transport=tcp,portal={portal},target={target},initiator-name={name},user={user}"
-            for target, portal in re.findall(r"-T (\S+) -p ([\d.:]+),\d+ -o new", printed)
+            for target, portal in re.findall(r"-T (\S+) -p ([\d.:]+),\d+", printed)
         ]
         self._secret = secret
         self.acknowledged: list[int] = []

@@ -1,31 +1,97 @@
-"""The commands for a host, if their values come from a hostile peer."""
+"""The parts of a host's setup script that need no iSCSI. ``tests/system/linux/test_attach.py`` runs all of it."""
 
-import shlex
+import subprocess
+from dataclasses import replace
+from pathlib import Path
 
-from target.api.commands.hosts import HostAddResult, HostPaths, HostShim, HostVolume, Portal, WwidChanges
+import pytest
+
+from storage_model.errors import UserError
+from target.api.commands.hosts import HostAddResult, HostPaths, HostVolume, Portal, format_setup_line
 from target.catalog.catalog import Account
-from target.cli.commands.host import _format_added
+from target.cli.host_setup.script import format_script
+
+BERLIN = HostPaths("berlin", "iqn.first", (Portal("192.0.2.1:3260", 1),), (HostVolume("db", 0, "3a"),), False)
+OSLO = HostPaths("oslo", "iqn.second", (Portal("192.0.2.7:3260", 1),), (HostVolume("db", 0, "3b"),), False)
 
 
-def list_setup_lines(value: str) -> list[str]:
-    volumes = HostVolume(value, 0, value), HostVolume(value, 1, value, needs_shim=True)
-    site = HostPaths(value, value, (Portal(value, 1), Portal(value, 2)), volumes, logged_in=False)
-    account = Account(value, value)
-    host = HostAddResult(value, value, False, (), account, account, (site,), (), None, HostShim(value, value))
-    return _format_added(host).split("\n")
+def make_host(*sites: HostPaths) -> HostAddResult:
+    return HostAddResult("iqn.2026-11.org.example:no-such-host", None, False, (), None, None, sites, (), None)
 
 
-def test_control_character_starts_no_line() -> None:
-    lines = list_setup_lines("a\nreboot\x1b[2J")
-    assert len(lines) == len(list_setup_lines("a"))
-    assert all(line.isprintable() for line in lines)
+def run_sh(script: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(["/bin/sh"], input=script, capture_output=True, text=True, timeout=30)
 
 
-def test_wwid_is_one_word() -> None:
-    assert "multipath -a 'a;reboot'" in list_setup_lines("a;reboot")
-    for line in WwidChanges({"db": "a;reboot"}, {"db": "b;reboot"}).list_steps():
-        assert "reboot" not in shlex.shlex(line, posix=True, punctuation_chars=True)
+def replace_steps(host: HostAddResult, commands: str) -> str:
+    """Return a script that has the host's settings and the functions, but runs ``commands``."""
+    definitions, end = format_script(host).split("set_up_host </dev/null")
+    return f"{definitions}set -eu; {commands}{end}"
 
 
-def test_secret_may_start_with_a_hyphen() -> None:
-    assert any(line.endswith(" -n node.session.auth.password -v -abc") for line in list_setup_lines("-abc"))
+def declare_volumes(site: HostPaths, directory: Path) -> dict[str, str]:
+    """Write the udev rules to ``directory``, and return the text of all its files by name."""
+    fakes = f"RULES={directory}/name; iscsiadm() {{ :; }}; multipath() {{ :; }}"
+    result = run_sh(replace_steps(make_host(site), f"{fakes}; each_volume declare_volume"))
+    assert result.returncode == 0, result.stderr
+    return {file.name: file.read_text() for file in directory.iterdir()}
+
+
+def test_truncated_script_does_nothing_and_fails() -> None:
+    script = replace_steps(make_host(BERLIN), "echo ran")
+    assert run_sh(script).stdout == "ran\n"
+    for length in (*range(1, len(script), 499), len(script) - 1):
+        result = run_sh(script[:length])
+        assert result.returncode and not result.stdout, length
+
+
+def test_line_fails_if_pairvol_fails() -> None:
+    assert run_sh(f'pairvol() {{ return 2; }}; ssh() {{ "$2"; }}; {format_setup_line()}').returncode == 1
+
+
+def test_script_for_another_host_names_the_failed_step() -> None:
+    result = run_sh(format_script(make_host(BERLIN)))
+    assert result.returncode == 1 and "failed to check the host: " in result.stderr
+
+
+@pytest.mark.parametrize("secret", ["-abc", "a;echo b", "a'\"$(echo b)", "a\necho b\x1b[2J"])
+def test_secret_reaches_the_shell_unchanged(secret: str) -> None:
+    script = replace_steps(replace(make_host(BERLIN), chap=Account("user", secret)), 'printf %s "$chap_secret"')
+    assert all(line.isprintable() for line in script.split("\n"))
+    assert run_sh(script).stdout == secret
+
+
+@pytest.mark.parametrize("value", ['a", RUN+="b', "../a", "a\nb", "*", "-a"])
+def test_hostile_peer_cannot_write_a_udev_rule(value: str) -> None:
+    for site in (
+        replace(BERLIN, volumes=(HostVolume(value, 0, "3a"),)),
+        replace(BERLIN, volumes=(HostVolume("db", 0, value),)),
+        replace(BERLIN, target=value),
+        replace(BERLIN, site=value),
+    ):
+        with pytest.raises(UserError, match="a udev rule cannot contain"):
+            format_script(make_host(site))
+
+
+def test_script_is_refused_while_the_site_of_the_shim_is_absent() -> None:
+    host = make_host(replace(BERLIN, volumes=(HostVolume("quorum", 0, "3a", needs_shim=True),)))
+    with pytest.raises(UserError, match="paris, which is not connected"):
+        format_script(replace(host, near="paris", absent_site="paris"))
+
+
+def test_two_disks_with_one_name_get_their_sites_as_suffixes() -> None:
+    listed = run_sh(replace_steps(make_host(OSLO, BERLIN), "each_volume echo")).stdout
+    assert listed == "db@berlin 3a data\ndb@oslo 3b data\n"
+
+
+def test_second_pair_of_sites_takes_no_name_from_the_first(tmp_path: Path) -> None:
+    first = declare_volumes(BERLIN, tmp_path)
+    both = declare_volumes(OSLO, tmp_path)
+    assert both["name-db.rules"] == first["name-db.rules"]
+    assert '"mpath-3b", SYMLINK+="pairvol/db@oslo"' in both["name-db@oslo.rules"]
+    assert declare_volumes(BERLIN, tmp_path) == declare_volumes(OSLO, tmp_path) == both
+
+
+def test_file_of_the_administrator_is_kept(tmp_path: Path) -> None:
+    (tmp_path / "name-db.rules").write_text("# mine\n")
+    assert declare_volumes(BERLIN, tmp_path) == {"name-db.rules": "# mine\n"}

@@ -20,7 +20,7 @@ END
 sed -i 's/^disk:.*/disk:x:6:sanlock/' /etc/group
 
 start_iscsid
-bash -e /share/login.sh # the commands that `pairvol host add` has printed
+bash -e /share/login.sh # the logins of `pairvol host add --script`
 udevadm settle
 
 # SETTINGS=recommended follows target/docs/multipath.md. Otherwise use multipath's defaults, except for the name.

@@ -1,4 +1,4 @@
-# A cluster node that logs in with the lines that `pairvol host add` printed, registers on both paths, and appends
+# A cluster node that logs in with the script of `pairvol host add`, registers on both paths, and appends
 # numbered records to ext4 on its own half of the disk. It then runs /share/command.sh whenever the harness asks for it.
 . "$PAIRVOL_GUEST/default_host.sh"
 . /share/setup.sh

@@ -1,4 +1,4 @@
-# A cluster node of the soak test. It follows the output of `pairvol host add`, and writes records to the multipath
+# A cluster node of the soak test. It runs the script of `pairvol host add`, and writes records to the multipath
 # devices $VOLUMES (NAME=WWID …). It then sends the harness's requests to the quorum disk $QUORUM.
 . "$PAIRVOL_GUEST/default_host.sh"
 cd "$PAIRVOL_ROOT"
@@ -12,7 +12,7 @@ pairvol() {
         "$python" -m target shim "$token" >/dev/null 2>>/share/shim.log &
         echo $! >/run/shim.pid
         wait $! || true
-    done &
+    done >/dev/null 2>&1 &
     until_true grep -q ':0CBD 00000000:0000 0A' /proc/net/tcp # listening on port 3261
 }
 . /share/setup.sh

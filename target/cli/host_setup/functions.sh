@@ -1,0 +1,497 @@
+# shellcheck shell=dash disable=SC2154
+# The steps of the setup; set_up_host, at the end, lists them. Each step changes only what differs from these settings:
+#
+#   initiator, chap_user, chap_secret, mutual_user, mutual_secret    the host's name and accounts
+#   targets, pair_label         the target names of the two sites, and a suffix for names that other sites have taken
+#   shim_token, shim_portal     the token is empty if the host needs no shim
+#   relayed_portal              the portal that the host must reach only through its shim
+#   reattach_command            empty unless the arrays reject the host after a restore
+#   each_section COMMAND        runs COMMAND FILE MARK TEXT for each section of the multipath settings
+#   each_login COMMAND          runs COMMAND TARGET PORTAL
+#   each_path COMMAND           runs COMMAND TARGET PORTAL LUN WWID
+#   each_volume COMMAND         runs COMMAND NAME WWID KIND, where KIND is data or quorum
+
+HEADER='# Written by the script of pairvol host add. Without this line, the script leaves the file alone.'
+RULES=/etc/udev/rules.d/70-pairvol-name
+SESSIONS=/sys/class/iscsi_session
+DEVICE_TIMEOUT_SECONDS=60
+NEEDS_REATTACH_STATUS=3
+
+# ---- Messages and files
+
+warn() { printf 'pairvol setup: %s\n' "$*" >&2; }
+
+# fail CAUSE [STATUS]
+fail() {
+    trap - EXIT
+    warn "failed to $step: $1"
+    exit "${2:-1}"
+}
+
+# Run a command, and show its output only if it fails.
+quietly() {
+    local output
+    output=$("$@" 2>&1) && return
+    warn "$1: $output"
+    return 1
+}
+
+# Succeed if FILE lacks TEXT, and is not the administrator's.
+needs_update() {
+    [ -e "$1" ] || return 0
+    if [ "$(head -n 1 "$1")" != "$HEADER" ]; then
+        warn "keeping $1, which this script has not written"
+        return 1
+    fi
+    [ "$(tail -n +2 "$1")" != "$2" ]
+}
+
+write_file() {
+    mkdir -p "${1%/*}"
+    printf '%s\n' "$HEADER" "$2" >"$1.new"
+    sync "$1.new"
+    mv "$1.new" "$1"
+}
+
+# ---- Sessions and block devices. A device is given by its kernel name, such as sda or dm-0.
+
+is_own_target() { printf '%s\n' "$targets" | grep -qxF -e "$1"; }
+
+# Print the numbers of the sessions with TARGET, at PORTAL if that is given.
+list_sessions() {
+    local number portal target
+    iscsiadm -m session 2>/dev/null | while read -r _ number portal target _; do
+        if [ "$target $portal" = "$1 ${2:-$portal}" ]; then echo "$number" | tr -d '[]'; fi
+    done
+}
+
+# Print the last component of each path that exists.
+list_names() {
+    local path
+    for path; do
+        if [ -e "$path" ]; then echo "${path##*/}"; fi
+    done
+}
+
+# list_disks TARGET PORTAL LUN
+list_disks() {
+    local session lun=$3
+    [ "$lun" -lt 256 ] || lun=$((lun + 0x4000)) # Linux keeps the bits of flat space addressing
+    for session in $(list_sessions "$1" "$2"); do
+        list_names "$SESSIONS/session$session"/device/target*/*:"$lun"/block/*
+    done
+}
+
+list_holders() { list_names "/sys/block/$1"/holders/* "/sys/block/$1/$1"*/holders/*; }
+read_map_name() { cat "/sys/block/$1/dm/name"; }
+
+# Print the map of WWID, if it has one. Its name would depend on user_friendly_names and on aliases.
+find_map() { grep -slxF "mpath-$1" /sys/block/dm-*/dm/uuid | cut -d / -f 4; }
+
+# Wait until udev has closed the devices that it probes. An unrelated device may keep it busy.
+settle() { udevadm settle --timeout=30 || true; }
+
+# Succeed if DEVICE, or a device on it, is mounted or open. An idle partition or logical volume does not count.
+is_in_use() {
+    local holder process
+    for holder in $(list_holders "$1"); do
+        if is_in_use "$holder"; then return 0; fi
+    done
+
+    case $1 in
+        dm-*)
+            [ "$(dmsetup info -c --noheadings -o open "$(read_map_name "$1")")" -gt "$(list_holders "$1" | wc -l)" ]
+            ;;
+        sd*) # a SCSI disk has no open count
+            for process in $(find /proc/[0-9]*/fd -lname "/dev/$1" -o -lname "/dev/$1[0-9]*" 2>/dev/null | cut -d / -f 3); do
+                if grep -sqvx multipathd "/proc/$process/comm"; then return 0; fi
+            done
+            lsblk -no MOUNTPOINT "/dev/$1" | grep -q .
+            ;;
+        *) return 0 ;; # such as an md array, which only the administrator can stop
+    esac
+}
+
+# The resource agent keeps a process for as long as its node owns a quorum disk.
+is_agent_running() { grep -sqxz 'initiator_shim[.]resource_agent' /proc/[0-9]*/cmdline; }
+
+is_service_running() {
+    local target session disk
+    settle
+    for target in $targets; do
+        if iscsiadm -m node -T "$target" -p "$shim_portal" >/dev/null 2>&1 && is_agent_running; then return 0; fi
+        for session in $(list_sessions "$target"); do
+            for disk in $(list_names "$SESSIONS/session$session"/device/target*/*/block/*); do
+                if is_in_use "$disk"; then return 0; fi
+            done
+        done
+    done
+    return 1
+}
+
+require_no_service() {
+    if is_service_running; then
+        fail "$1, but the volumes are in use; stop the service or move it to another host, and repeat this command"
+    fi
+}
+
+# Remove an idle DEVICE, after the devices on it.
+remove_device() {
+    local holder
+    [ -e "/sys/block/$1" ] || return 0
+    if grep -sq ^mpath- "/sys/block/$1/dm/uuid"; then # a last write, as of a thin pool, must not wait for a path
+        dmsetup message "$(read_map_name "$1")" 0 fail_if_no_path
+    fi
+    for holder in $(list_holders "$1"); do
+        remove_device "$holder"
+    done
+
+    case $1 in
+        dm-*) quietly dmsetup remove --retry "$(read_map_name "$1")" ;;
+        *) echo 1 >"/sys/block/$1/device/delete" ;;
+    esac
+}
+
+# ---- Checks
+
+check_host() {
+    local program file=/etc/iscsi/initiatorname.iscsi
+    [ "$(id -u)" = 0 ] || fail "it needs root; use sudo sh in place of sh"
+    for program in iscsiadm udevadm ${shim_token:+pairvol}; do
+        command -v "$program" >/dev/null || fail "$program is not installed"
+    done
+    tr -d ' \t' <"$file" | grep -qixF "InitiatorName=$initiator" ||
+        fail "this script is for $initiator, but $file has another name"
+    each_section check_multipathd
+    [ -z "$shim_token" ] || check_shim_is_free
+}
+
+check_multipathd() {
+    multipathd show daemon 2>/dev/null | grep -q '^pid' ||
+        fail "multipathd does not run; install it, and run systemctl enable --now multipathd"
+}
+
+check_shim_is_free() {
+    local target
+    for target in $(iscsiadm -m node 2>/dev/null | grep -F "$shim_portal," | cut -d ' ' -f 2); do
+        is_own_target "$target" ||
+            fail "a host has one shim, and this one serves $target; if that is gone, delete its login at $shim_portal"
+    done
+}
+
+# ---- Old disks, which a restore has replaced
+
+# Print the disk at a LUN if the host knows it by another WWID.
+list_old_paths() {
+    local disk
+    for disk in $(list_disks "$1" "$2" "$3"); do
+        # udev may have read the new WWID already, while the disk is still in the old map.
+        if {
+            udevadm info --query=property "/dev/$disk" | sed -n 's/^ID_SERIAL=//p'
+            grep -sh ^mpath- "/sys/block/$disk"/holders/*/dm/uuid | cut -d - -f 2-
+        } | grep -vxF -e "$4" >/dev/null; then
+            echo "$disk"
+        fi
+    done
+}
+
+# Print the map that had the name of a volume. It may have lost all its paths.
+list_old_map() {
+    local wwid
+    wwid=$(read_rules "$(choose_name "$1")" wwid)
+    [ "${wwid:-$2}" = "$2" ] || find_map "$wwid"
+}
+
+remove_old_disks() {
+    local device devices
+    devices=$(each_volume list_old_map && each_path list_old_paths)
+    [ -n "$devices" ] || return 0
+
+    settle
+    for device in $devices; do
+        if is_in_use "$device"; then
+            lsblk "/dev/$device" >&2 || true
+            fail "/dev/$device has an old WWID, and is in use; stop its service, unmount it, and repeat this command"
+        fi
+    done
+    for device in $devices; do
+        remove_device "$device"
+    done
+    settle
+}
+
+# ---- Multipath settings and names
+
+install_section() {
+    local file=/etc/multipath/conf.d/$1
+    if [ ! -e "$file" ] && grep -sq "^[^#]*$2" /etc/multipath.conf; then
+        warn "keeping the settings for $2 in /etc/multipath.conf"
+    elif needs_update "$file" "$3"; then
+        write_file "$file" "$3"
+        # Only after a change, because this also adds the paths that the resource agent keeps out of their maps.
+        quietly multipathd reconfigure || { rm "$file" && false; }
+    fi
+}
+
+# Print the values of the comments "# KEY VALUE" in the udev rules for NAME.
+read_rules() { [ ! -e "$RULES-$1.rules" ] || sed -n "s/^# $2 //p" "$RULES-$1.rules"; }
+
+# Print the name of a volume in /dev/pairvol. It has a suffix if a volume of other sites had the name first.
+choose_name() {
+    local target name=$1
+    [ ! -e "$RULES-$1@$pair_label.rules" ] || name=$1@$pair_label
+    for target in $(read_rules "$1" target); do
+        if is_own_target "$target"; then
+            name=$1
+            break
+        fi
+        if iscsiadm -m node -T "$target" >/dev/null 2>&1; then name=$1@$pair_label; fi
+    done
+    echo "$name"
+}
+
+format_rules() {
+    printf '%s\n' "$targets" | sed 's/^/# target /'
+    echo "# wwid $2"
+    if [ "$3" = data ]; then
+        echo "ENV{DM_UUID}==\"mpath-$2\", SYMLINK+=\"pairvol/$1\""
+        echo "ENV{DM_UUID}==\"part*-mpath-$2\", ENV{DM_PART}==\"?*\", SYMLINK+=\"pairvol/$1-part\$env{DM_PART}\""
+    else # only the path through the shim can reserve a quorum disk
+        echo "ENV{DEVTYPE}==\"disk\", ENV{ID_SERIAL}==\"$2\", ENV{ID_PATH}==\"ip-$shim_portal-*\", SYMLINK+=\"pairvol/$1\""
+    fi
+}
+
+# This precedes the logins and the rescan, or LVM would activate the volume on a single path.
+declare_volume() {
+    local name text file
+    name=$(choose_name "$1")
+    [ "$name" = "$1" ] || warn "/dev/pairvol/$1 is a volume of other sites, so this one is /dev/pairvol/$name"
+    text=$(format_rules "$name" "$2" "$3")
+    if needs_update "$RULES-$name.rules" "$text"; then write_file "$RULES-$name.rules" "$text"; fi
+
+    file=/etc/multipath/conf.d/60-pairvol-quorum-$name.conf
+    if [ "$3" = quorum ]; then # unless find_multipaths is strict, every disk with two paths would get a map
+        text=$(printf 'blacklist {\n  wwid "^%s$"\n}' "$2")
+        if needs_update "$file" "$text"; then write_file "$file" "$text"; fi
+        return
+    fi
+
+    if grep -sqxF "$HEADER" "$file"; then # the volume was an active/passive quorum disk
+        rm "$file"
+        quietly multipathd reconfigure
+    fi
+    grep -sqxF "/$2/" /etc/multipath/wwids || quietly multipath -a "$2"
+}
+
+# ---- The shim
+
+# Remove the logins that bypass the shim, or that use a shim which the host no longer has at that site.
+remove_old_logins() {
+    local target portal
+    for target in $targets; do
+        for portal in $(iscsiadm -m node 2>/dev/null | awk -v target="$target" '$2 == target { print $1 }'); do
+            [ "$portal" = "$relayed_portal" ] || [ "${portal%,*}" = "$shim_portal" ] || continue
+            if each_login echo | grep -xF "$target $portal" >/dev/null; then continue; fi
+
+            if [ -n "$(list_sessions "$target" "$portal")" ]; then
+                require_no_service "the host must log out of $portal"
+                quietly iscsiadm -m node -T "$target" -p "$portal" --logout
+            fi
+            [ -n "$shim_token" ] || quietly systemctl disable --now pairvol-shim
+            quietly iscsiadm -m node -T "$target" -p "$portal" -o delete
+        done
+    done
+}
+
+start_shim() {
+    if systemctl is-active --quiet pairvol-shim; then
+        if [ "$(cat /etc/pairvol/shim.token 2>/dev/null)" != "$shim_token" ]; then
+            require_no_service "the shim must restart with a new token"
+        elif is_service_running; then
+            return 0
+        fi
+    fi
+    echo "$shim_token" | quietly pairvol shim --systemd - # echo is built into the shell, so no process has the token
+}
+
+# If the host also runs an array, that must stop last. The unit of a shim has that order already.
+# Until the first reboot after the logins, open-iscsi.service is inactive, and only remote-fs-pre.target orders the mounts.
+order_after_own_array() {
+    local file=/etc/systemd/system/pairvol.service.d/50-pairvol-host.conf
+    [ -d /run/systemd/system ] && [ -d /var/lib/pairvol/secrets ] && [ ! -e "$file" ] || return 0
+
+    if systemctl list-dependencies --after --plain pairvol.service | grep -q 'remote-fs'; then
+        warn "the array on this host starts after the network mounts, so unmount its volumes before each shutdown"
+        return
+    fi
+    write_file "$file" "$(printf '[Unit]\nBefore=open-iscsi.service iscsi.service remote-fs-pre.target')"
+    systemctl daemon-reload
+}
+
+# ---- Logins
+
+store_login() {
+    local method=None auth=node.session.auth
+    [ -z "$chap_user" ] || method=CHAP
+    set -- iscsiadm -m node -T "$1" -p "$2"
+
+    "$@" >/dev/null 2>&1 || quietly "$@" -o new # this would reset an existing record
+    quietly "$@" -o update -n node.startup -v automatic -n $auth.authmethod -v $method \
+        -n $auth.username -v "$chap_user" -n $auth.password -v "$chap_secret" \
+        -n $auth.username_in -v "$mutual_user" -n $auth.password_in -v "$mutual_secret"
+
+    # A lost site then delays the boot by 15 s instead of 120 s, and pairvol-login.service keeps trying.
+    [ -z "$shim_token" ] || quietly "$@" -o update -n node.session.initial_login_retry_max -v 1
+}
+
+# Succeed if SESSION could reconnect. It does so with the accounts of its login, and not with those of its record.
+has_current_accounts() {
+    local accounts
+    accounts=$(cd "$SESSIONS/session$1" && sed 's/^(null)$//' username password username_in password_in)
+    [ "$accounts" = "$(printf '%s\n' "$chap_user" "$chap_secret" "$mutual_user" "$mutual_secret")" ]
+}
+
+# A failure is reported later, so that the host still gets its paths to the other site.
+log_in() {
+    [ -n "$(list_sessions "$1" "$2")" ] || quietly iscsiadm -m node -T "$1" -p "$2" --login || true
+}
+
+renew_login() {
+    local session
+    for session in $(list_sessions "$1" "$2"); do
+        if has_current_accounts "$session"; then continue; fi
+        require_no_service "the session with $2 has an old CHAP account, and must log in again"
+        quietly iscsiadm -m session -r "$session" --logout
+        quietly iscsiadm -m node -T "$1" -p "$2" --login
+    done
+}
+
+rescan() {
+    local session
+    for session in $(list_sessions "$1" "$2"); do
+        if grep -qx LOGGED_IN "$SESSIONS/session$session/state"; then
+            quietly iscsiadm -m session -r "$session" --rescan
+        else
+            warn "the session with $2 is down; repeat this command when it is back"
+        fi
+    done
+}
+
+check_login() {
+    [ -n "$(list_sessions "$1" "$2")" ] || fail "there is no session with $2; correct that, and repeat this command"
+}
+
+# ---- Devices
+
+# Print the disks of WWID. The other arguments are those of each_path.
+list_paths() { [ "$1" != "$5" ] || list_disks "$2" "$3" "$4"; }
+
+# wait_for DESCRIPTION COMMAND...
+wait_for() {
+    local description=$1 seconds=0
+    shift
+    until "$@"; do
+        seconds=$((seconds + 1))
+        [ $seconds -le $DEVICE_TIMEOUT_SECONDS ] || fail "$description is missing; see multipath -ll and pairvol health"
+        sleep 1
+    done
+}
+
+# Succeed if WWID has a map. Never add a path to an existing map, because the resource agent may have removed it.
+create_map() {
+    local disk
+    [ -z "$(find_map "$1")" ] || return 0
+    for disk in $(each_path list_paths "$1"); do # multipathd has ignored a disk that it saw before its WWID was listed
+        udevadm trigger --action=add "/sys/block/$disk"
+        multipathd add path "$disk" >/dev/null
+    done
+    return 1
+}
+
+grow_map() {
+    local disk
+    for disk in $(list_names "/sys/block/$1"/slaves/*); do
+        [ "$(cat "/sys/block/$disk/size")" -gt "$(cat "/sys/block/$1/size")" ] || continue
+        quietly multipathd resize map "$(read_map_name "$1")" ||
+            fail "its map cannot grow; repeat this command when multipath -ll shows no failed path"
+    done
+}
+
+# Wait until LINK leads to DEVICE, which may be older than its udev rule.
+wait_for_link() {
+    [ "$1" -ef "/dev/$2" ] || udevadm trigger --action=change "/sys/block/$2"
+    wait_for "$1" test "$1" -ef "/dev/$2"
+}
+
+# attach_data LINK WWID
+attach_data() {
+    local map holder partition
+    wait_for "the map of $2" create_map "$2"
+    map=$(find_map "$2")
+    grow_map "$map"
+    wait_for_link "$1" "$map"
+
+    settle
+    for holder in $(list_holders "$map"); do
+        partition=$(grep -so '^part[0-9]*' "/sys/block/$holder/dm/uuid") || continue
+        wait_for_link "$1-$partition" "$holder"
+    done
+}
+
+# attach_quorum LINK WWID
+attach_quorum() {
+    local map disk
+    map=$(find_map "$2")
+    if [ -n "$map" ] && ! is_in_use "$map"; then remove_device "$map"; fi
+
+    for disk in $(each_path list_paths "$2"); do
+        [ -e "$1" ] || udevadm trigger --action=change "/sys/block/$disk"
+    done
+    wait_for "$1" test -e "$1"
+}
+
+attach_volume() {
+    local link
+    step="attach the volume $1"
+    link=/dev/pairvol/$(choose_name "$1")
+    "attach_$3" "$link" "$2"
+    echo "$link is ready"
+}
+
+set_up_host() {
+    set -eu
+    umask 022
+    export LC_ALL=C PATH="$PATH:/usr/local/bin:/usr/sbin:/sbin"
+    trap 'fail "see the error above"' EXIT
+
+    step="check the host"
+    check_host
+
+    step="remove the old disks"
+    remove_old_disks
+
+    step="configure multipath and udev"
+    each_section install_section
+    each_volume declare_volume
+    udevadm control --reload
+
+    step="attach the new disks"
+    [ -z "$reattach_command" ] || fail "the old disks are removed, but the arrays still reject this host.
+At an array, run the following command, and then repeat this one:
+$reattach_command" $NEEDS_REATTACH_STATUS
+
+    step="set up the services"
+    remove_old_logins
+    if [ -n "$shim_token" ]; then start_shim; else order_after_own_array; fi
+
+    step="log in"
+    each_login store_login
+    each_login rescan
+    each_login log_in
+    each_login check_login
+    each_login renew_login
+
+    settle
+    each_volume attach_volume
+    trap - EXIT
+}
