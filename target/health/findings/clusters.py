@@ -1,8 +1,11 @@
-"""The answer for each node of a cluster: could it take over now, if the owner of the quorum disk failed?
+"""The answer for each node of a cluster: is the storage ready for it to take over, if the owner failed now?
 
 A *cluster* is a group with an active/passive quorum disk, and the hosts that reserve that disk through shims.
 :func:`_find_obstacle` gives the answer. The table of ``pairvol status``, the findings, the metrics and the web UI only
 present it. Whether the group would also survive the loss of an array is its ``Protection``.
+
+The arrays see neither the devices of a node nor its cluster software. An obstacle therefore proves that a node cannot
+take over, but no text may claim that it can.
 """
 
 from collections.abc import Iterator, Sequence
@@ -376,4 +379,4 @@ def _describe_failover(cluster: _Cluster, nodes: Sequence[NodeHealth]) -> str:
     able_sites = {node.site for node in nodes if node.can_take_over}
     if lacking := [site for site in (cluster.disk.site, cluster.disk.peer) if site not in able_sites]:
         return f"no node at {' or '.join(lacking)} can take over"
-    return "protected against the loss of either site"
+    return "storage protected against the loss of either site"

@@ -165,7 +165,7 @@ async def test_health_follows_a_tiebreak_and_the_loss_of_the_witness(tmp_path: P
         await cluster.run("pair wait cluster protected")
         assert "Cluster cluster: no node at paris can take over" in await cluster.run("status")
         standby = await (await cluster.add_host("node2", "paris", GROUP)).log_in()
-        assert "Cluster cluster: protected against the loss of either site" in await cluster.run("status")
+        assert "Cluster cluster: storage protected against the loss of either site" in await cluster.run("status")
 
         try:
             berlin.send_signal(signal.SIGSTOP)

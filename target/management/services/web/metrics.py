@@ -151,7 +151,7 @@ def _collect_clusters(clusters: Sequence[ClusterHealth]) -> Iterator[Metric]:
     owner = GaugeMetricFamily("pairvol_node_owner", "1 if the cluster node owns the quorum disk.", labels=labels)
     ready = GaugeMetricFamily(
         "pairvol_node_can_take_over",
-        "1 if the node could take over now or, as the owner, can continue; absent if unknown.",
+        "1 if the storage is ready for the node to take over or, as the owner, to continue; absent if unknown.",
         labels=labels,
     )
 

@@ -122,7 +122,7 @@ async def test_page_and_metrics_show_whether_a_node_could_take_over(tmp_path: Pa
         sample = f'pairvol_node_can_take_over{{group="quorum",node="{standby.iqn}"}}'
 
         await browser.call("Page.navigate", url=f"http://{address}/")
-        await check_page(browser, "nodes", "warning", "Cluster nodes", "no: it is not logged in")
+        await check_page(browser, "nodes", "warning", "Cluster nodes", "Storage ready", "no: it is not logged in")
         assert f"{sample} 0.0" in await browser.evaluate(metrics)
 
         await standby.log_in()
