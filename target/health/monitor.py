@@ -43,9 +43,11 @@ from target.api.site_facts import (
     FileSystemFacts,
     HostWrites,
     LinkFacts,
+    QuorumHost,
     Service,
     SiteFacts,
     SnapshotFacts,
+    UnfencedHost,
     UnfinishedPoint,
     VolumeFacts,
     VolumeVerb,
@@ -62,6 +64,7 @@ from target.array.snapshot_exports import SnapshotExports
 from target.configuration.volumes import Pending, VolumeConfig
 from target.health.evaluate import PeriodicEvaluation, evaluate_health
 from target.health.events import HealthEvents
+from target.health.fencing import list_unfenced_luns
 from target.health.pace import HealthPace, compute_slowdown
 from target.health.unavailable_addresses import list_unavailable_addresses
 from target.health.write_watch import WriteWatch
@@ -96,6 +99,8 @@ SAMPLE_SECONDS = 1.0
 SPACE_CHECK_SECONDS = 5.0
 SECOND_LOGIN_SECONDS = 30.0
 """How long a host may use a volume with automatic failover at only one site before that is reported."""
+FENCING_SECONDS = 10.0
+"""How long an owner may take from fencing one volume of its group to fencing all. The agent checks every 5 s."""
 ACCESS_CHANGE_SECONDS = 5.0
 """How long after a change of the access rules they are not compared with the peer's."""
 REKEY_SECONDS = 10.0
@@ -543,14 +548,15 @@ class HealthMonitor:
             is_file_deleted=self._volumes.usage.is_file_deleted(name),
             writes=self._observe_writes(unit, at_peer.get(pair)),
         )
-        return facts if control is None else self._add_pair_facts(facts, unit, control)
+        return facts if control is None else self._add_pair_facts(facts, unit, control, now)
 
-    def _add_pair_facts(self, facts: VolumeFacts, unit: LogicalUnit, control: PairControl) -> VolumeFacts:
+    def _add_pair_facts(self, facts: VolumeFacts, unit: LogicalUnit, control: PairControl, now: float) -> VolumeFacts:
         """Return ``facts`` with the fields that only a running pair has."""
         replica = control.replica
         committed = replica.record.committed
         advertised = control.pair.handshake.peer_pair
         tiebreak = control.group.tiebreak
+        quorum_hosts = self._list_quorum_hosts(facts.lun) if replica.identity.is_won_by_claim else ()
         return replace(
             facts,
             epoch=committed.epoch,
@@ -564,11 +570,34 @@ class HealthMonitor:
             has_taken_over=committed.superseded not in ("", self._volumes.config.serial),
             has_lost_tiebreak=tiebreak is not None and tiebreak.has_lost,
             has_lost_power=replica.record.restart is Restart.LOST_POWER,
-            quorum_hosts=self._list_quorum_hosts(facts.lun) if replica.identity.is_won_by_claim else (),
+            quorum_hosts=quorum_hosts,
+            unfenced_hosts=tuple(self._observe_fencing(control, quorum_hosts, now)) if quorum_hosts else (),
             has_registrations=replica.identity.is_won_by_claim and bool(unit.reservation.persistent.registrations),
             should_arm=committed.should_arm,
             can_arbitrate_alone=quorum_state.can_arbitrate_alone(replica),
         )
+
+    def _observe_fencing(self, disk: PairControl, hosts: Sequence[QuorumHost], now: float) -> Iterator[UnfencedHost]:
+        """Yield the ``hosts`` of a quorum ``disk`` that stay fenced from only a part of its group."""
+        pairs = {}  # by LUN, as is `reservations`
+        reservations = {}
+        for replica in disk.group.replicas.values():
+            volume = self._volumes.get(replica.identity.volume_name)
+            unit = None if volume is None else self._volumes.units.get(volume.config.lun)
+            # A SCSI-2 reservation also fences a volume, and only the primary's array knows of it.
+            if unit is not None and _is_writable_data(replica) and unit.reservation.scsi2_holder is None:
+                pairs[unit.lun] = replica.identity.name
+                reservations[unit.lun] = unit.reservation.persistent
+
+        # Each new owner gets the full time, because it fences one volume after another.
+        owner = quorum_state.get_owner(disk.replica)
+        owner_name = "" if owner is None else owner.nexus.initiator_name
+        for host in hosts:
+            for lun in list_unfenced_luns(host.name, reservations):
+                since = self._history.since(("unfenced", pairs[lun], host.name), owner_name, now)
+                has_access = host.luns is None or lun in host.luns
+                if has_access and now - since >= FENCING_SECONDS:
+                    yield UnfencedHost(host.name, pairs[lun])
 
     def _find_unfinished_command(self, config: VolumeConfig) -> VolumeVerb | None:
         """Return the command that hides the volume. A restore and a failed change have findings of their own."""
@@ -733,6 +762,13 @@ def _has_lost_writes(volume: ServedVolume) -> bool:
 
 def _is_blocked(volume: ServedVolume) -> bool:
     return volume.is_stalled or (volume.control is not None and volume.control.replica.watched_disk.is_slow)
+
+
+def _is_writable_data(replica: Replica) -> bool:
+    """Return True for a primary that accepts writes, unless it is a quorum disk."""
+    if replica.identity.is_won_by_claim or replica.role is not PairRole.P_VOL:
+        return False
+    return _get_service(replica) is Service.READ_WRITE
 
 
 def _get_service(replica: Replica) -> Service:

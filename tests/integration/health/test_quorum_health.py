@@ -20,10 +20,12 @@ from tests.support.quorum_sites import QUORUM_LUN, QuorumSites, quorum_sites, se
 from tests.support.shims import RELEASE_6, RESERVE_6
 
 DATA_LUN = 1
+LOGS_LUN = 2
 GROUP = "--group cluster"
 OTHER_SITE = {"berlin": "paris", "paris": "berlin"}
 NODE2_AT_RISK = "AT RISK: quorum: node2 cannot take over"
 _REGISTER_AND_IGNORE = bytes.fromhex("5f 06 00 00 00 00 00 00 18 00")
+_RESERVE_FOR_ALL_REGISTRANTS = bytes.fromhex("5f 01 07 00 00 00 00 00 18 00")
 _CLEAR = bytes.fromhex("5f 03 00 00 00 00 00 00 18 00")
 
 
@@ -71,6 +73,13 @@ async def check_wins(session: IscsiSession) -> None:
 async def check_loses(session: IscsiSession) -> None:
     assert await send(session, RESERVE_6) == ScsiStatus.RESERVATION_CONFLICT
     assert await write(session) == ScsiStatus.RESERVATION_CONFLICT
+
+
+async def fence(session: IscsiSession, lun: int) -> None:
+    """Reserve a volume as the agent does: Write Exclusive, All Registrants."""
+    key = (1).to_bytes(8)
+    assert await send(session, _REGISTER_AND_IGNORE, bytes(8) + key + bytes(8), lun) == ScsiStatus.GOOD
+    assert await send(session, _RESERVE_FOR_ALL_REGISTRANTS, key + bytes(16), lun) == ScsiStatus.GOOD
 
 
 async def start_owner(cluster: QuorumSites) -> IscsiSession:
@@ -213,6 +222,37 @@ async def test_host_that_can_win_but_lacks_a_volume_of_the_group_is_reported(clu
     for site in OTHER_SITE:
         await until_health(cluster, site, f"^{NODE2_AT_RISK}: it has no access to logs")
     await follow_advice(cluster, "berlin", "To give logs to node2")
+    for site in OTHER_SITE:
+        await until_health(cluster, site, "^HEALTHY")
+
+
+@pytest.mark.slow
+async def test_volume_that_the_owner_leaves_unfenced_is_reported_after_a_delay(cluster: QuorumSites) -> None:
+    await cluster.run(f"volume add logs 1M --active-passive {GROUP}")
+    await cluster.run(f"host add iqn.2026-11.org.example:reader --near paris {GROUP} --read-only")
+    await (await cluster.add_host("node2", "paris", GROUP)).log_in()
+    host = await cluster.add_host("node1", "berlin", GROUP)
+    owner = await host.log_in()
+    await check_wins(owner)
+    other_path = await host.log_in(cluster.sites.paris)
+    for lun in (DATA_LUN, LOGS_LUN):
+        await execute_with_ua_retry(other_path, lun, read_cdb(0, 1), b"", BLOCK, TIMEOUT_SECONDS)
+    await until_health(cluster, "berlin", "^HEALTHY")
+
+    await fence(owner, DATA_LUN)
+    assert "HEALTHY" in await cluster.run("health")
+    (shown,) = (each.text for each in page("target/docs/health.md").blocks if "not fenced" in each.text)
+    for site in OTHER_SITE:
+        await until_health(cluster, site, f"(?s)^{shown}.*host add {host.iqn} --script.*journalctl -t pairvol-quorum")
+
+    # A stopped cluster keeps its keys, and its next start gets the full delay.
+    assert await send(owner, RELEASE_6) == ScsiStatus.GOOD
+    await until_health(cluster, "berlin", "^HEALTHY.*\n.*armed, no owner")
+    await check_wins(owner)
+    assert "not fenced" not in (await cluster.sites.cli("berlin", "health")).output
+    await until_health(cluster, "berlin", "not fenced")
+
+    await fence(owner, LOGS_LUN)
     for site in OTHER_SITE:
         await until_health(cluster, site, "^HEALTHY")
 
