@@ -18,7 +18,7 @@ from tests.system.clusters.sites import SITE_NAMES, SITES, ClusterSites
 from tests.system.linux.debian_testing import debian_testing
 from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import GuestFiles, guest_files, run_tool
-from tests.system.linux.guide_machines import PLACEHOLDERS, Command, list_commands
+from tests.system.linux.guide_machines import Command, list_commands
 
 RECOVERY_SECONDS = 300.0
 LONG_FAULT_SECONDS = 40
@@ -31,6 +31,8 @@ _NODE_PACKAGES = (
     # The base system, and the tools of the tests
     *("systemd", "dbus", "udev", "kmod", "iproute2", "procps", "e2fsprogs", "sg3-utils", "libxml2-utils"),
 )
+SERVER_PACKAGES = ("lvm2", "mdadm", "fdisk", "xfsprogs")
+_SETUP_LINE = re.compile(r"\((pairvol .* --script) \|\| echo exit 1\)(.*)")
 
 Report = Callable[[str, object], None]
 """pytest's ``record_property``, whose names and values are printed at the end of the run."""
@@ -43,11 +45,13 @@ def node_files(name: str = "pacemaker-node", *further_packages: str) -> Abstract
 
 def newest_node_files(*, in_qemu: bool = False) -> AbstractContextManager[GuestFiles]:
     """Like :func:`node_files`, but with Debian testing, which has Pacemaker 3."""
-    return debian_testing(_NODE_PACKAGES, "pacemaker-3-node", in_qemu=in_qemu)
+    return debian_testing((*_NODE_PACKAGES, *SERVER_PACKAGES), "pacemaker-3-node", in_qemu=in_qemu)
 
 
 class EmptySites(ClusterSites):
     """Two sites with a witness, and at first without volumes."""
+
+    is_on_nodes = False
 
     async def _begin(self) -> None:
         await self._set_up_sites_with_witness()
@@ -146,27 +150,20 @@ class Node:
 
 
 class QuorumCluster:
-    """The sites and the nodes. ``wwid`` is that of the data volume."""
+    """The sites and the nodes. ``device`` is the map of the data volume."""
 
-    def __init__(self, sites: ClusterSites, nodes: list[Node], wwid: str = "") -> None:
+    device = "/dev/pairvol/data"
+
+    def __init__(self, sites: EmptySites, nodes: list[Node]) -> None:
         self.sites = sites
         self.nodes = nodes
-        self.wwid = wwid
 
     async def install(self, node: Node) -> None:
         await node.install()
 
     async def set_up_storage(self) -> None:
         for command in list_commands("pacemaker", "Set up the storage"):
-            output = await self.run(command)
-            if "volume add data" in command.text:
-                self.wwid = PLACEHOLDERS["WWID"].findall(output)[0]
-            for node in self.nodes:
-                if re.search(f"host add .*:{node.name}", command.text):
-                    await self.set_up_host(node, command)
-
-    async def set_up_host(self, node: Node, host_add: Command) -> None:
-        await node.run(await self.run(Command(host_add.machine, f"{host_add.text} --script")))
+            await self.run(command)
 
     async def write_files(self) -> None:
         """Write the files that the page shows to both nodes."""
@@ -199,9 +196,20 @@ class QuorumCluster:
             output = await self._run_at_array(SITE_NAMES.index(command.machine), text)
         else:
             nodes = [node for node in self.nodes if command.machine in (node.name, "nodes")]
-            output = "".join(await asyncio.gather(*(node.run(text) for node in nodes)))
+            output = "".join(await asyncio.gather(*(self._run_at_node(node, text) for node in nodes)))
         command.check(0, output)
         return output
+
+    async def _run_at_node(self, node: Node, text: str) -> str:
+        """Run a command line. If the node has no array, its setup script comes from that of its site, as with ssh."""
+        text = text.replace("; echo $?", " || echo $?")  # a node's shell exits after a failure
+        line = _SETUP_LINE.fullmatch(text)
+        if line is None or self.sites.is_on_nodes:
+            return await node.run(text)
+
+        expanded = await node.run(f"echo {line[1]}")
+        (node.share / "setup.sh").write_text(await self._run_at_array(node.site, expanded))
+        return await node.run(f"cat /share/setup.sh {line[2]}")
 
     async def _run_at_array(self, site: int, text: str) -> str:
         match shlex.split(text):
@@ -216,7 +224,8 @@ class QuorumCluster:
         return ""
 
     def _fill_in(self, text: str) -> str:
-        return text.replace("WWID", self.wwid)
+        """Return a file or a command of the page, as this kind of cluster needs it."""
+        return text
 
     def acknowledged(self) -> list[Acknowledged]:
         return [record for node in self.nodes for record in node.acknowledged()]
@@ -264,14 +273,17 @@ def _exchange_sites(command: Command) -> Command:
 
 @asynccontextmanager
 async def nodes_with_storage(
-    directory: Path, kind: type[EmptySites], system: AbstractContextManager[GuestFiles]
+    directory: Path,
+    kind: type[EmptySites],
+    system: AbstractContextManager[GuestFiles],
+    cluster_kind: type[QuorumCluster] = QuorumCluster,
 ) -> AsyncIterator[QuorumCluster]:
     """Yield a cluster whose nodes have their disks, but do not run Pacemaker yet."""
     async with AsyncExitStack() as stack:
         files = stack.enter_context(system)
         sites = await kind.start(directory)
         stack.push_async_callback(sites.stop)
-        cluster = QuorumCluster(sites, [Node(site, files, sites) for site in SITES])
+        cluster = cluster_kind(sites, [Node(site, files, sites) for site in SITES])
         async with asyncio.TaskGroup() as installations:
             for node in cluster.nodes:
                 stack.push_async_callback(node.kill)

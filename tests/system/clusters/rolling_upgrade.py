@@ -5,26 +5,44 @@ import shutil
 
 from storage_model.process.version import PREVIOUS_RELEASE, RELEASE
 from tests.system.clusters.quorum_cluster import Node, QuorumCluster
-from tests.system.linux.guide_machines import Command
+from tests.system.linux.guide_machines import PLACEHOLDERS, Command
 from tests.upgrade.history import export_release
 
 _SOURCE = "/opt/pairvol/source"
 _PREVIOUS_SOURCE = "/usr/local/lib/pairvol/previous"
 _SEARCH_PATH = "/usr/local/lib/pairvol/lib/python*/site-packages/checkout.pth"
+_PACEMAKER_ORDER = "[Unit]\nAfter=pairvol-shim.service open-iscsi.service multipathd.service\n"
 _STATEMENTS_OF_CHALLENGE = re.compile(r"^\w+ challenge\b(.*\\\n)*.*\n", re.MULTILINE)
 
 
 class PreviousCluster(QuorumCluster):
     """The cluster without the resource ``challenge``, whose agent the previous release lacks."""
 
-    def _fill_in(self, text: str) -> str:
-        return _STATEMENTS_OF_CHALLENGE.sub("", super()._fill_in(text))
+    has_challenge = False
 
-    async def set_up_host(self, node: Node, host_add: Command) -> None:
+    def _fill_in(self, text: str) -> str:
+        text = text.replace("/dev/pairvol/data", self.device)
+        text = text.replace("quorum params group=shop", f"quorum params lun=0 data={self.device}")
+        return text if self.has_challenge else _STATEMENTS_OF_CHALLENGE.sub("", text)
+
+    async def run(self, command: Command) -> str:
+        if command.text == "pairvol status" or "--script" in command.text:  # their output has changed
+            command = command._replace(shown=())
+        output = await super().run(command)
+        if "volume add data" in command.text:
+            self.device = f"/dev/mapper/{PLACEHOLDERS['WWID'].findall(output)[0]}"
+        return output
+
+    async def _run_at_node(self, node: Node, text: str) -> str:
         """Paste the section and the commands that the previous release prints in place of a script."""
-        printed = re.search(r"(?ms)^(devices \{$.*?^\})$(.*)", await self.run(host_add))
-        assert printed is not None
-        await node.run(f"cat >>/etc/multipath.conf <<'END'\n{printed[1]}\nEND{printed[2]}")
+        host_add = re.match(r"\((pairvol host add .*) --script", text)
+        if host_add is None:
+            return await node.run(text)
+
+        ((section, commands),) = re.findall(r"(?ms)^(devices \{$.*?^\})$(.*)", await node.run(host_add[1]))
+        await node.write_file("/etc/multipath.conf", f"{section}\n")
+        await node.write_file("/etc/systemd/system/pacemaker.service.d/pairvol.conf", _PACEMAKER_ORDER)
+        return await node.run(f"{commands}\nudevadm wait --timeout=60 {self.device}")
 
     async def install(self, node: Node) -> None:
         await super().install(node)
@@ -57,11 +75,11 @@ async def upgrade_in_turn(cluster: QuorumCluster, owner: Node, standby: Node) ->
         await node.run("systemctl restart pairvol-shim")
 
         await node.run("pairvol pair wait shop in-sync")
-        printed = await node.run(f"pairvol host add iqn.1993-08.org.debian:{node.name}")
-        (shim_command,) = re.findall(r"^echo ps1(?:.*\\\n)*.*", printed, re.MULTILINE)
-        await node.run(shim_command)
+        await node.run(f"(pairvol host set {node.name} --script || echo exit 1) | sh")
         await node.run(f"crm_attribute --node {node.name} --name standby --update off")
 
-    await QuorumCluster(cluster.sites, cluster.nodes, cluster.wwid).write_files()
+    assert isinstance(cluster, PreviousCluster)
+    cluster.has_challenge = True
+    await cluster.write_files()
     await standby.run("crm configure load update /root/shop.crm")
     await standby.until(f"crm_resource --locate --resource challenge | grep {standby.name}")

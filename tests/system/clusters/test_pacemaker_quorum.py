@@ -19,6 +19,7 @@ import pytest_asyncio
 from initiator_shim.resource_agent.ownership import RENEWAL_TIMEOUT_SECONDS
 from target.testing.harness.waiting import wait_until
 from tests.support.health_waits import wait_for_output
+from tests.system.clusters.lvm_cluster import LvmCluster, do_ordinary_work
 from tests.system.clusters.quorum_cluster import (
     LONG_FAULT_SECONDS,
     RECOVERY_SECONDS,
@@ -70,14 +71,14 @@ async def cluster(
 
 
 async def until_both_paths(cluster: QuorumCluster, node: Node) -> None:
-    slaves = f"/sys/block/$(basename $(realpath /dev/mapper/{cluster.wwid}))/slaves"
+    slaves = f"/sys/block/$(basename $(realpath {cluster.device}))/slaves"
     await node.until("[ $(cat /sys/class/iscsi_session/*/state | grep -c LOGGED_IN) = 2 ]")
     await node.until(f"[ $(cat {slaves}/*/device/state | grep -c running) = 2 ]")
 
 
 async def until_registered(cluster: QuorumCluster, owner: Node) -> None:
     """Wait until the owner's map has both paths, and each has the key."""
-    await owner.until(f"sg_persist --read-keys /dev/mapper/{cluster.wwid} | grep ' 2 registered'")
+    await owner.until(f"sg_persist --read-keys {cluster.device} | grep ' 2 registered'")
     await until_both_paths(cluster, owner)
 
 
@@ -85,7 +86,7 @@ async def assert_fenced(cluster: QuorumCluster, node: Node) -> None:
     """Assert that a WRITE(10) of block 0, which ext4 does not use, is refused on both paths of ``node``."""
     await until_both_paths(cluster, node)
     statuses = await node.run(f"""
-        for path in $(ls /sys/block/$(basename $(realpath /dev/mapper/{cluster.wwid}))/slaves); do
+        for path in $(ls /sys/block/$(basename $(realpath {cluster.device}))/slaves); do
             status={SG_UNIT_ATTENTION}
             while [ $status = {SG_UNIT_ATTENTION} ]; do
                 sg_raw -R -s 512 -i /dev/zero /dev/$path 2a 0 0 0 0 0 0 0 1 0 2>/dev/null && status=0 || status=$?
@@ -384,16 +385,17 @@ class TestWithWitness:
     sites = EmptySites
 
     async def test_agent_passes_the_ocf_checks(self, cluster: QuorumCluster) -> None:
-        data = f"data=/dev/mapper/{cluster.wwid}"
         agent = "--class ocf --provider pairvol --agent quorum"
-        await cluster.nodes[0].run(f"crm_resource --validate {agent} --option lun=0 --option {data}")
-        await cluster.nodes[0].run(f"ocf-tester -n quorum -o lun=0 -o {data} {AGENT}")
-        await cluster.nodes[0].run(f"ocf-tester -n challenge -o lun=0 {AGENT.replace('quorum', 'challenge')}")
+        await cluster.nodes[0].run(f"crm_resource --validate {agent} --option group=shop")
+        await cluster.nodes[0].run(f"ocf-tester -n quorum -o group=shop {AGENT}")
+        await cluster.nodes[0].run(f"ocf-tester -n challenge -o group=shop {AGENT.replace('quorum', 'challenge')}")
 
     async def test_node_that_has_the_data_mounted_does_not_start(self, cluster: QuorumCluster) -> None:
-        data = f"/dev/mapper/{cluster.wwid}"
-        start = f"OCF_RESKEY_lun=0 OCF_RESKEY_data={data} {AGENT} start"
-        output = await cluster.nodes[1].run(f"mount -o ro,noload {data} /srv/shop; ! {start} && umount /srv/shop")
+        data = cluster.device
+        start = f"OCF_RESKEY_group=shop {AGENT} start"
+        output = await cluster.nodes[1].run(
+            f"mount --mkdir -o ro,noload {data} /srv/shop; ! {start} && umount /srv/shop"
+        )
         assert "unmount it" in output
 
     async def test_loss_of_the_owners_site_restarts_the_service_once(
@@ -553,6 +555,88 @@ class TestOnTwoMachines:
         self, cluster: QuorumCluster, fault: Fault, restarts: int, record_property: Report
     ) -> None:
         assert (await check_fault(cluster, fault, record_property)).restarts == restarts
+
+
+async def pull_owners_cable(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    pulled_at = time.monotonic()
+    await cluster.sites.silence(owner.site)
+    await owner.until("! ip address | grep -q 192.0.2.110")
+    print(f"the address is gone after {time.monotonic() - pulled_at:.0f} s")
+    await owner.until("! grep -q /srv/shop /proc/mounts")
+    print(f"the file system is unmounted after {time.monotonic() - pulled_at:.0f} s")
+
+    await cluster.until_writing(standby, seconds=pulled_at + 90 - time.monotonic())
+    await expect_failover(cluster, standby)
+
+
+async def restore_snapshot(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    """Take the snapshot while the service is stopped, so that the restore discards no record."""
+    await owner.run("crm --wait resource stop server")
+    await cluster.sites.cli(0, "snapshot", "create", "shop", "nightly")
+    await owner.run("touch /srv/shop/mistake")
+    await cluster.follow("Restore a snapshot", as_node1=owner)
+    await owner.run("crm --wait resource start server")
+    for node in cluster.nodes:
+        await node.run("[ ! -e /srv/shop/mistake ]")
+
+
+async def check_power_cut(cluster: QuorumCluster, report: Report) -> None:
+    fault = cut_owners_power if cluster.sites.is_on_nodes else lose_owners_site
+    assert (await check_fault(cluster, fault, report)).restarts == 1
+
+
+async def check_ordinary_work(cluster: QuorumCluster, report: Report) -> None:
+    assert (await check_fault(cluster, do_ordinary_work, report)).restarts == 0
+    await check_power_cut(cluster, report)
+    owner, _ = await cluster.until_whole()
+    await owner.run("mountpoint /srv/wiki; dd if=/dev/zero of=/dev/pairvol/logs-part1 count=1 conv=nocreat,fsync")
+
+
+async def check_restore(cluster: QuorumCluster, report: Report) -> None:
+    await check_fault(cluster, restore_snapshot, report)
+    await check_power_cut(cluster, report)
+
+
+class TestLvmOnTwoMachines:
+    @pytest_asyncio.fixture(scope="class", loop_scope="module")
+    @classmethod
+    async def cluster(
+        cls, require_root: None, tmp_path_factory: pytest.TempPathFactory
+    ) -> AsyncIterator[QuorumCluster]:
+        async with empty_machines(tmp_path_factory.mktemp("lvm")) as sites:
+            yield await set_up_cluster(sites, LvmCluster)
+
+    async def test_standby_starts_after_ordinary_work(self, cluster: QuorumCluster, record_property: Report) -> None:
+        await check_ordinary_work(cluster, record_property)
+
+    async def test_standby_starts_after_a_restore(self, cluster: QuorumCluster, record_property: Report) -> None:
+        await check_restore(cluster, record_property)
+
+    async def test_pulled_cable_restarts_the_service_once(
+        self, cluster: QuorumCluster, record_property: Report
+    ) -> None:
+        assert (await check_fault(cluster, pull_owners_cable, record_property)).restarts == 1
+
+
+class TestLvmWithPacemaker3:
+    @pytest_asyncio.fixture(scope="class", loop_scope="module")
+    @classmethod
+    async def cluster(
+        cls, require_root: None, tmp_path_factory: pytest.TempPathFactory
+    ) -> AsyncIterator[QuorumCluster]:
+        async with nodes_with_storage(
+            tmp_path_factory.mktemp("lvm"), EmptySites, newest_node_files(), LvmCluster
+        ) as up:
+            yield up
+
+    async def test_standby_starts_after_ordinary_work(self, cluster: QuorumCluster, record_property: Report) -> None:
+        await check_ordinary_work(cluster, record_property)
+
+    async def test_standby_starts_after_a_restore(self, cluster: QuorumCluster, record_property: Report) -> None:
+        await check_restore(cluster, record_property)
+
+    async def test_thawed_owner_stays_fenced(self, cluster: QuorumCluster, record_property: Report) -> None:
+        await check_fault(cluster, thaw_owner_without_heartbeat, record_property)
 
 
 @pytest.mark.usefixtures("require_root")

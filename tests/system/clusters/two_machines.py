@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 from target.testing.harness.processes import ProcessResult
-from tests.system.clusters.quorum_cluster import EmptySites, Node, QuorumCluster, node_files
+from tests.system.clusters.quorum_cluster import SERVER_PACKAGES, EmptySites, Node, QuorumCluster, node_files
 from tests.system.clusters.sites import SITES
 from tests.system.linux.guide_machines import PLACEHOLDERS, WITNESS_ADDRESS, list_commands
 
@@ -15,6 +15,7 @@ from tests.system.linux.guide_machines import PLACEHOLDERS, WITNESS_ADDRESS, lis
 class SitesOnNodes(EmptySites):
     """The network and the witness. The arrays run on ``nodes``, and start when those boot."""
 
+    is_on_nodes = True
     witness_address = WITNESS_ADDRESS
     witness_bridge = "san-a"
     nodes: Sequence[Node] = ()
@@ -40,7 +41,7 @@ class SitesOnNodes(EmptySites):
 async def empty_machines(directory: Path) -> AsyncIterator[SitesOnNodes]:
     """Yield sites whose machines have not been installed yet. They will have LVM and mdadm, as servers do."""
     async with AsyncExitStack() as stack:
-        files = stack.enter_context(node_files("array-machine", "lvm2", "mdadm", "fdisk"))
+        files = stack.enter_context(node_files("array-machine", *SERVER_PACKAGES))
         sites = await SitesOnNodes.start(directory)
         stack.push_async_callback(sites.stop)
 
