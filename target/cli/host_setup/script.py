@@ -77,6 +77,10 @@ def _check_word(word: str) -> str:
     return word
 
 
+def _format_suffix(site_name: str) -> str:
+    return _check_word(site_name.replace(" ", "-"))  # a site without a name is "array SERIAL"
+
+
 def _list_volumes(host: HostAddResult) -> list[HostVolume]:
     return [volume for site in host.sites for volume in site.volumes]
 
@@ -101,7 +105,7 @@ def _format_variables(host: HostAddResult) -> Iterator[str]:
         "chap_secret": host.chap.secret if host.chap else "",
         "mutual_user": host.mutual.user if host.mutual else "",
         "mutual_secret": host.mutual.secret if host.mutual else "",
-        "pair_label": _check_word(min(site_names)),
+        "pair_label": _format_suffix(min(site_names)),
         "shim_token": host.shim.token if host.shim else "",
         "shim_portal": DEFAULT_LISTEN,
         "relayed_portal": _format_portal(shim_site.portals[0]) if shim_site else "",
@@ -121,7 +125,7 @@ def _name_volumes(host: HostAddResult) -> Iterator[tuple[str, str, str]]:
 
     counts = Counter(volume.name for _, volume in disks.values())
     for site_name, volume in disks.values():
-        name = volume.name if counts[volume.name] == 1 else f"{volume.name}@{site_name}"
+        name = volume.name if counts[volume.name] == 1 else f"{volume.name}@{_format_suffix(site_name)}"
         yield _check_word(name), _check_word(volume.wwid), "quorum" if volume.needs_shim else "data"
 
 
