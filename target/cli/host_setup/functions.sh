@@ -65,6 +65,14 @@ list_sessions() {
     done
 }
 
+# Print the portals of the node records of TARGET.
+list_stored_portals() {
+    local portal target
+    iscsiadm -m node 2>/dev/null | while read -r portal target; do
+        if [ "$target" = "$1" ]; then echo "$portal"; fi
+    done
+}
+
 # Print the last component of each path that exists.
 list_names() {
     local path
@@ -91,19 +99,23 @@ find_map() { grep -slxF "mpath-$1" /sys/block/dm-*/dm/uuid | cut -d / -f 4; }
 # Wait until udev has closed the devices that it probes. An unrelated device may keep it busy.
 settle() { udevadm settle --timeout=30 || true; }
 
+# Print the processes that have DISK or one of its partitions open.
+list_processes() { find /proc/[0-9]*/fd -lname "/dev/$1" -o -lname "/dev/$1[0-9]*" 2>/dev/null | cut -d / -f 3; }
+
 # Succeed if DEVICE, or a device on it, is mounted or open. An idle partition or logical volume does not count.
 is_in_use() {
-    local holder process
+    local holder open_count process
     for holder in $(list_holders "$1"); do
         if is_in_use "$holder"; then return 0; fi
     done
 
     case $1 in
         dm-*)
-            [ "$(dmsetup info -c --noheadings -o open "$(read_map_name "$1")")" -gt "$(list_holders "$1" | wc -l)" ]
+            open_count=$(dmsetup info -c --noheadings -o open "$(read_map_name "$1")") || return 0
+            [ "$open_count" -gt "$(list_holders "$1" | wc -l)" ]
             ;;
         sd*) # a SCSI disk has no open count
-            for process in $(find /proc/[0-9]*/fd -lname "/dev/$1" -o -lname "/dev/$1[0-9]*" 2>/dev/null | cut -d / -f 3); do
+            for process in $(list_processes "$1"); do
                 if grep -sqvx multipathd "/proc/$process/comm"; then return 0; fi
             done
             lsblk -no MOUNTPOINT "/dev/$1" | grep -q .
@@ -257,7 +269,8 @@ format_rules() {
         echo "ENV{DM_UUID}==\"mpath-$2\", SYMLINK+=\"pairvol/$1\""
         echo "ENV{DM_UUID}==\"part*-mpath-$2\", ENV{DM_PART}==\"?*\", SYMLINK+=\"pairvol/$1-part\$env{DM_PART}\""
     else # only the path through the shim can reserve a quorum disk
-        echo "ENV{DEVTYPE}==\"disk\", ENV{ID_SERIAL}==\"$2\", ENV{ID_PATH}==\"ip-$shim_portal-*\", SYMLINK+=\"pairvol/$1\""
+        echo "ENV{DEVTYPE}==\"disk\", ENV{ID_SERIAL}==\"$2\", ENV{ID_PATH}==\"ip-$shim_portal-*\"," \
+            "SYMLINK+=\"pairvol/$1\""
     fi
 }
 
@@ -289,7 +302,7 @@ declare_volume() {
 remove_old_logins() {
     local target portal
     for target in $targets; do
-        for portal in $(iscsiadm -m node 2>/dev/null | awk -v target="$target" '$2 == target { print $1 }'); do
+        for portal in $(list_stored_portals "$target"); do
             [ "$portal" = "$relayed_portal" ] || [ "${portal%,*}" = "$shim_portal" ] || continue
             if each_login echo | grep -xF "$target $portal" >/dev/null; then continue; fi
 
@@ -314,8 +327,8 @@ start_shim() {
     echo "$shim_token" | quietly pairvol shim --systemd - # echo is built into the shell, so no process has the token
 }
 
-# If the host also runs an array, that must stop last. The unit of a shim has that order already.
-# Until the first reboot after the logins, open-iscsi.service is inactive, and only remote-fs-pre.target orders the mounts.
+# If the host also runs an array, that must stop last. The unit of a shim has that order already. Until the first
+# reboot after the logins, open-iscsi.service is inactive, and only remote-fs-pre.target orders the mounts.
 order_after_own_array() {
     local file=/etc/systemd/system/pairvol.service.d/50-pairvol-host.conf
     [ -d /run/systemd/system ] && [ -d /var/lib/pairvol/secrets ] && [ ! -e "$file" ] || return 0
