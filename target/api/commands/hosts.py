@@ -153,18 +153,20 @@ def format_setup_line(host: str = "IQN") -> str:
     return format_command("(pairvol host set {} --script || echo exit 1) | ssh HOST sh", host)
 
 
-def list_replacement_steps(volumes: Collection[str], hosts: Iterable[str]) -> Iterator[str]:
-    """Yield the commands that replace the old disks of ``volumes`` on the hosts, and admit ``hosts`` again."""
+def list_replacement_steps(old_wwids: Mapping[str, str], hosts: Iterable[str]) -> Iterator[str]:
+    """Yield the commands that replace the disks ``old_wwids``, by volume name, and admit ``hosts`` again."""
+    for name, wwid in old_wwids.items():
+        yield format_command("# The old disk of {} has the WWID {}.", name, wwid)
     yield "# Unmount the old disks on each host. Once the WWIDs have changed, this line replaces them on a Linux host:"
     yield format_setup_line()
-    if commands := [advise_reattach(host, volumes).format() for host in hosts]:
+    if commands := [advise_reattach(host, old_wwids).format() for host in hosts]:
         yield "# For these hosts, it only removes the old disks. Confirm the removal, and then repeat that line:"
         yield from commands
 
 
 def list_wwid_steps(old_wwids: Mapping[str, str], wwids: Mapping[str, str], hosts: Iterable[str]) -> Iterator[str]:
     """Yield the commands that replace each disk whose WWID has changed, after an empty line. The keys are volumes."""
-    if changed := [name for name, wwid in old_wwids.items() if wwids.get(name, wwid) != wwid]:
+    if changed := {name: wwid for name, wwid in old_wwids.items() if wwids.get(name, wwid) != wwid}:
         yield from ("", *list_replacement_steps(changed, hosts))
 
 

@@ -238,7 +238,7 @@ def _list_host_steps(array: Array, volumes: Iterable[str]) -> tuple[str, ...]:
     """Return the commands for the hosts that are attached to ``volumes`` at either site, if there are any."""
     units = _find_units(array, volumes)
     hosts = {host for unit in units.values() for host in array.server.attachments.list_hosts(unit.lun)}
-    return tuple(list_replacement_steps(units, sorted(hosts))) if hosts else ()
+    return tuple(list_replacement_steps(_read_wwids(units), sorted(hosts))) if hosts else ()
 
 
 def _list_torn_groups(groups: Groups, restored: Collection[str]) -> Iterator[Loss]:

@@ -136,7 +136,7 @@ async def takeover_with_a_new_wwid_prints_the_steps_and_health_names_a_refused_h
     old_wwid = _read_wwid(world, "db")
     output = await world.must("pair takeover db --force --incomplete")
     command = advise_reattach(NODE, ["db"]).format()
-    assert format_setup_line() in output and _read_wwid(world, "db") != old_wwid
+    assert format_setup_line() in output and old_wwid in output and _read_wwid(world, "db") in output
     assert command in output
     server = world.sites["berlin"].array.server
     server.nexus_established(nexus := ITNexus(NODE, bytes(6)))
