@@ -116,7 +116,7 @@ def test_messages_quoted_in_recovery_occur_in_the_source() -> None:
         nodes = list(ast.walk(module))
         docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
         strings += [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
-    source = "\n".join(strings)
+    source = "\n".join([*strings, (ROOT / "target/cli/host_setup/functions.sh").read_text()])
     guides = [page(f"target/docs/{name}.md") for name in ("recovery", "restoring", "losing-both-sites")]
     lines = [line for guide in guides for block in guide.blocks for line in block.text.splitlines()]
     lines = [line for line in lines if not re.match(r"\w+\$ ", line)]  # a system test runs the commands

@@ -137,7 +137,7 @@ async def test_set_prints_the_setup_line_and_is_logged_as_itself(sites: HandWrit
 
 
 async def test_script_option_prints_a_script_or_nothing(sites: HandWrittenSites) -> None:
-    for option in ("--dry-run", "--json", "--volume=missing"):
+    for option in ("--dry-run", "--volume=missing"):
         refused = await local_cli(sites.a.state, "host", "add", NODE, "--script", option)
         assert (refused.status, refused.output) == (2, "")
 

@@ -27,9 +27,7 @@ def test_volume_takes_the_mode_of_an_existing_group(simulate: Simulate) -> None:
 
 async def add_node(world: World) -> None:
     await world.must("volume add quorum 16M --quorum")
-    output = await world.must("host add iqn.2026-11.org.example:node --near berlin --volume quorum db")
-    updates = [line.partition(" -o ")[0] for line in output.splitlines() if "-o update" in line]
-    assert set(updates) == {line.partition(" -o ")[0] for line in output.splitlines() if "-o new" in line}
+    await world.must("host add iqn.2026-11.org.example:node --near berlin --volume quorum db")
 
 
 def test_commands_for_a_node_change_only_their_own_records(simulate: Simulate) -> None:

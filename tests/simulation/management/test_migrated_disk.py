@@ -87,7 +87,7 @@ async def identity_survives_restarts_and_restores_that_keep_the_wwid(profile: Pa
 async def other_data_gets_no_name_of_the_disk_until_it_is_added_again(profile: Path, world: World) -> None:
     add = format_add(world, f"--identity {profile}")
     await world.must(add)
-    assert 'revision "PVOL"' in await world.must(f"host set {NODE} --volume old")
+    assert 'revision "PVOL"' in await world.must(f"host set {NODE} --volume old --script")
     await world.must(f"backup add old {await world.start_vault()} --every 52w")
     await asyncio.sleep(START_SECONDS)
     await world.must("snapshot create old first")
