@@ -219,7 +219,13 @@ class Quorum(Agent):
         """Make both agents report the loss, and fail the queued I/O, so that the node can unmount."""
         journal.warn(f"giving up the quorum disk: {cause}; Pacemaker will stop the resources of this node")
         self._tenure.record_loss()
-        for multipath_map in self._list_acquired_maps():
+
+        # LVM cannot deactivate a volume group that it cannot read, and a failed stop would block the whole cluster.
+        maps = self._list_acquired_maps()
+        for multipath_map in maps:
+            with contextlib.suppress(DiskError, OSError):  # the map is gone
+                multipath_map.remove_holders_at_close()
+        for multipath_map in maps:
             multipath_map.set_queueing(is_enabled=False)
 
 

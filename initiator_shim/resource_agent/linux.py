@@ -224,10 +224,18 @@ class MultipathMap(NamedTuple):
 
     def remove_holders(self) -> list[str]:
         """Remove the holders, and return their names. Raises DiskError if one is open."""
-        names = [_read_mapping_name(holder) for holder in _list_stack(self.path)[:-1]]
+        names = self._list_holder_names()
         for name in names:
             _run("dmsetup", "remove", "--retry", "--", name)  # udev opens a new device for a moment
         return names
+
+    def remove_holders_at_close(self) -> None:
+        """Make the kernel remove each holder as soon as nobody has it open. Raises DiskError or OSError."""
+        for name in self._list_holder_names():
+            _try_run("dmsetup", "remove", "--deferred", "--noudevsync", "--", name)
+
+    def _list_holder_names(self) -> list[str]:
+        return [_read_mapping_name(holder) for holder in _list_stack(self.path)[:-1]]
 
     def map_partitions(self) -> None:
         """Let udev read the partition table again, and wait for the names of the partitions."""

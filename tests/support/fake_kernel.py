@@ -59,6 +59,7 @@ class FakeKernel:
         self.mounted: set[Path] = set()
         self.opened: set[Path] = set()
         self.claimed: set[Path] = set()
+        self.removed_at_close: set[Path] = set()
         self.queueing: set[Path] = set()
         self.sizes: dict[Path, int] = {}
         self.reservation_key = "none"
@@ -202,6 +203,8 @@ class FakeKernel:
                 return self.reservation_key
             case "dmsetup", "info":
                 return str(open_count)
+            case "dmsetup", "remove" if open_count and "--deferred" in command:
+                self.removed_at_close.add(mapping)
             case "dmsetup", "remove":
                 if open_count:
                     raise DiskError(f"{mapping} is busy")

@@ -209,10 +209,13 @@ async def test_owner_outlives_its_array_until_it_is_fenced(
 async def test_owner_whose_commands_are_held_gives_up_both_resources(node: FakeKernel) -> None:
     assert await node.run("start", CHALLENGE) == OK
     assert await node.run("start") == OK
+    node.holders[DATA.map] = [LOGICAL_VOLUME]
+    node.mounted.add(LOGICAL_VOLUME)
     is_repaired = threading.Event()
     node.before_command = lambda disk, cdb: is_repaired.wait()
     try:
         await until_failed(node)
+        assert node.removed_at_close == {LOGICAL_VOLUME}
         assert await node.run("monitor", CHALLENGE) == FAILED
         assert await node.run("start", CHALLENGE) == FAILED
         assert "stop its service first" in node.exit_reason
