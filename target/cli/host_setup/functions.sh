@@ -214,12 +214,27 @@ list_old_map() {
     [ "${wwid:-$2}" = "$2" ] || find_map "$wwid"
 }
 
+# Fail the queued I/O of DEVICE if it is the map of a disk that no site serves. That I/O would wait for ever, so a probe
+# by udev would keep the map open, and an unmount would hang.
+fail_queued_io() {
+    local uuid
+    uuid=$(grep -s ^mpath- "/sys/block/$1/dm/uuid") || return 0
+    if each_path echo | cut -d ' ' -f 4 | grep -xF "${uuid#mpath-}" >/dev/null; then return 0; fi
+
+    multipathd disablequeueing map "$(read_map_name "$1")" >/dev/null || true # it may have dropped the map
+    dmsetup message "$(read_map_name "$1")" 0 fail_if_no_path
+}
+
 remove_old_disks() {
-    local device devices
+    local device devices map
     devices=$(each_volume list_old_map && each_path list_old_paths)
     [ -n "$devices" ] || return 0
 
+    for device in $devices; do
+        for map in "$device" $(list_holders "$device"); do fail_queued_io "$map"; done
+    done
     settle
+
     for device in $devices; do
         if is_in_use "$device"; then
             lsblk "/dev/$device" >&2 || true
