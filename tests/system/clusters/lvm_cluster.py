@@ -37,6 +37,7 @@ async def do_ordinary_work(cluster: QuorumCluster, owner: Node, standby: Node) -
     # The mappings that udev can create on a standby. They are stale after the growth.
     await standby.run("kpartx -as -p -part $(realpath /dev/pairvol/logs)")
     system_id = (await owner.run("uname -n")).strip()
-    await standby.run(f"""vgchange -ay shop --config 'local/extra_system_ids=["{system_id}"]'""")
+    as_owner = f'global/system_id_source="lvmlocal" local/system_id="{system_id}"'
+    await standby.run(f"vgchange -ay shop --config '{as_owner}'")
     await cluster.follow("Grow a volume", as_node1=owner)
     await cluster.follow("Check a standby", as_node1=owner)
