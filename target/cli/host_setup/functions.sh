@@ -5,6 +5,7 @@
 #   targets, pair_label         the target names of the two sites, and a suffix for names that other sites have taken
 #   shim_token, shim_portal     the token is empty if the host needs no shim
 #   relayed_portal              the portal that the host must reach only through its shim
+#   absent_site                 empty unless a site was not connected
 #   reattach_command            empty unless the arrays reject the host after a restore
 #   each_section COMMAND        runs COMMAND FILE MARK TEXT for each section of the multipath settings
 #   each_login COMMAND          runs COMMAND TARGET PORTAL
@@ -210,6 +211,7 @@ list_old_paths() {
 # Print the map that had the name of a volume. It may have lost all its paths.
 list_old_map() {
     local wwid
+    [ -z "$absent_site" ] || return 0 # the map may be that of the absent site's volume with the same name
     wwid=$(read_rules "$(choose_name "$1")" wwid)
     [ "${wwid:-$2}" = "$2" ] || find_map "$wwid"
 }
@@ -217,9 +219,12 @@ list_old_map() {
 # Fail the queued I/O of DEVICE if it is the map of a disk that no site serves. That I/O would wait for ever, so a probe
 # by udev would keep the map open, and an unmount would hang.
 fail_queued_io() {
-    local uuid
+    local uuid disk
     uuid=$(grep -s ^mpath- "/sys/block/$1/dm/uuid") || return 0
     if each_path echo | cut -d ' ' -f 4 | grep -xF "${uuid#mpath-}" >/dev/null; then return 0; fi
+    for disk in $(list_names "/sys/block/$1"/slaves/*); do # a saved script lacks the WWIDs of later restores
+        if [ "mpath-$(/lib/udev/scsi_id -g -u "/dev/$disk")" = "$uuid" ]; then return 0; fi
+    done
 
     multipathd disablequeueing map "$(read_map_name "$1")" >/dev/null || true # it may have dropped the map
     dmsetup message "$(read_map_name "$1")" 0 fail_if_no_path
@@ -299,7 +304,7 @@ declare_volume() {
 
     file=/etc/multipath/conf.d/60-pairvol-quorum-$name.conf
     if [ "$3" = quorum ]; then # unless find_multipaths is strict, every disk with two paths would get a map
-        text=$(printf 'blacklist {\n  wwid "^%s$"\n}' "$2")
+        text=$(printf 'blacklist {\n  wwid "^%s$"\n}' "$(echo "$2" | sed 's/[.+]/[&]/g')")
         if needs_update "$file" "$text"; then write_file "$file" "$text"; fi
         return
     fi

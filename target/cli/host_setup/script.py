@@ -106,6 +106,7 @@ def _format_variables(host: HostAddResult) -> Iterator[str]:
         "mutual_user": host.mutual.user if host.mutual else "",
         "mutual_secret": host.mutual.secret if host.mutual else "",
         "pair_label": _format_suffix(min(site_names)),
+        "absent_site": host.absent_site or "",
         "shim_token": host.shim.token if host.shim else "",
         "shim_portal": DEFAULT_LISTEN,
         "relayed_portal": _format_portal(shim_site.portals[0]) if shim_site else "",
