@@ -42,6 +42,7 @@ PREFIXES = {
         f"{_CLUSTER}::test_return_of_the_heartbeat",
         f"{_CLUSTER}::test_basic_fault",
         f"{_CLUSTER}::test_thawed_owner",
+        "tests/system/clusters/test_pacemaker_quorum.py::TestLvmOnTwoMachines::test_standby_starts_after_ordinary_work",
     ),
     Suite.HOSTS: (
         "tests/system/linux/test_initiator.py::test_discovery",
