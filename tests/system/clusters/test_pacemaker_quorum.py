@@ -572,7 +572,7 @@ async def pull_owners_cable(cluster: QuorumCluster, owner: Node, standby: Node) 
 async def restore_snapshot(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
     """Take the snapshot while the service is stopped, so that the restore discards no record."""
     await owner.run("crm --wait resource stop server")
-    await cluster.sites.cli(0, "snapshot", "create", "shop", "nightly")
+    await cluster.sites.cli(owner.site, "snapshot", "create", "shop", "nightly")
     await owner.run("touch /srv/shop/mistake")
     await cluster.follow("Restore a snapshot", as_node1=owner)
     await owner.run("crm --wait resource start server")
