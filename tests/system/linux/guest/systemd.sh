@@ -15,7 +15,7 @@ END
 [Unit]
 # It also records the shutdown.
 DefaultDependencies=no
-After=systemd-journald.service
+After=systemd-journald.service systemd-journal-flush.service
 [Service]
 ExecStart=/bin/journalctl --follow --no-tail --output=short-precise
 StandardOutput=append:/share/journal.log
