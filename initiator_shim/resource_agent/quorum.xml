@@ -9,26 +9,25 @@ reservations. Make it the first member of the group that uses those volumes.
   </longdesc>
   <shortdesc lang="en">Owns a pairvol quorum disk and its data volumes</shortdesc>
   <parameters>
-    <parameter name="group" unique-group="disk">
+    <parameter name="group">
       <longdesc lang="en">The group of the quorum disk and the data volumes, as pairvol status shows it.</longdesc>
       <shortdesc lang="en">Group of volumes</shortdesc>
       <content type="string"/>
     </parameter>
     <parameter name="lun">
-      <deprecated><replaced-with name="group"/></deprecated>
-      <longdesc lang="en">The LUN of the quorum disk, as pairvol status shows it.</longdesc>
+      <longdesc lang="en">Deprecated; use group. The LUN of the quorum disk.</longdesc>
       <shortdesc lang="en">LUN of the quorum disk</shortdesc>
       <content type="integer"/>
     </parameter>
     <parameter name="data">
-      <deprecated><replaced-with name="group"/></deprecated>
       <longdesc lang="en">
+Deprecated; use group.
 The multipath map (/dev/mapper/WWID) of each data volume in the quorum disk's consistency group, separated by spaces.
       </longdesc>
       <shortdesc lang="en">Data volumes</shortdesc>
       <content type="string"/>
     </parameter>
-    <parameter name="shim" unique-group="disk">
+    <parameter name="shim">
       <longdesc lang="en">The address at which each node logs in to its shim (pairvol shim --listen).</longdesc>
       <shortdesc lang="en">Address of the shim</shortdesc>
       <content type="string" default="127.0.0.1:3261"/>
