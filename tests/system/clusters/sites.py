@@ -107,8 +107,12 @@ class ClusterSites(GuideMachines):
 
     async def silence(self, site: int) -> None:
         """Disconnect the site's array and host without resetting any connection, as a power failure would."""
-        for name, _ in (*_cables(site), (tap(site + 1), "")):
+        for name, _ in _cables(site):
             await self.network.run("ip", "link", "set", name, "nomaster")
+        await self.unplug_host(site)
+
+    async def unplug_host(self, site: int) -> None:
+        await self.network.run("ip", "link", "set", tap(site + 1), "nomaster")
 
     async def cut_path(self, host: int, site: int) -> None:
         """Silently drop the traffic from the array at ``site`` to one host."""

@@ -20,6 +20,12 @@ from initiator_shim.resource_agent.ownership import RENEWAL_TIMEOUT_SECONDS
 from target.testing.harness.waiting import wait_until
 from tests.support.health_waits import wait_for_output
 from tests.system.clusters.lvm_cluster import LvmCluster, do_ordinary_work
+from tests.system.clusters.pcs_cluster import (
+    PcsCluster,
+    add_power_switches,
+    is_switch_off_requested,
+    switch_off_on_request,
+)
 from tests.system.clusters.quorum_cluster import (
     LONG_FAULT_SECONDS,
     RECOVERY_SECONDS,
@@ -580,6 +586,29 @@ async def restore_snapshot(cluster: QuorumCluster, owner: Node, standby: Node) -
         await node.run("[ ! -e /srv/shop/mistake ]")
 
 
+async def thaw_owner_with_queued_writes(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    """Overwrite a file in place, so that a late write would change it even without a commit of the journal."""
+    await owner.run("dd if=/dev/zero of=/srv/shop/queued bs=64k count=16 conv=fsync")
+    async with heartbeat_cut(cluster):
+        await cluster.sites.unplug_host(owner.site)
+        await owner.run("""
+            for block in $(seq 0 15); do
+                systemd-run --quiet --slice=queued dd if=/dev/urandom of=/srv/shop/queued bs=64k seek=$block count=1 \\
+                    oflag=direct conv=notrunc,nocreat
+            done
+            volume=/sys/block/$(basename $(realpath /dev/shop/files))
+            until read -r _ writes <$volume/inflight && [ $writes -ge 16 ]; do sleep 0.1; done
+        """)
+        owner.guest.send_signal(signal.SIGSTOP)
+        await cluster.sites.repair_cables()
+        await cluster.until_writing(standby)
+
+        owner.guest.send_signal(signal.SIGCONT)
+        await owner.until("! pgrep -x dd && ! grep -q /srv/shop /proc/mounts")
+        await assert_fenced(cluster, owner)
+        await standby.run("dd if=/srv/shop/queued bs=1M iflag=direct status=none | cmp -n 1M - /dev/zero")
+
+
 async def check_power_cut(cluster: QuorumCluster, report: Report) -> None:
     fault = cut_owners_power if cluster.sites.is_on_nodes else lose_owners_site
     assert (await check_fault(cluster, fault, report)).restarts == 1
@@ -637,6 +666,67 @@ class TestLvmWithPacemaker3:
 
     async def test_thawed_owner_stays_fenced(self, cluster: QuorumCluster, record_property: Report) -> None:
         await check_fault(cluster, thaw_owner_without_heartbeat, record_property)
+
+    async def test_queued_writes_of_a_thawed_owner_are_rejected(
+        self, cluster: QuorumCluster, record_property: Report
+    ) -> None:
+        await check_fault(cluster, thaw_owner_with_queued_writes, record_property)
+
+
+async def enable_stonith(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    async with undisturbed(cluster, owner, seconds=0):
+        await add_power_switches(cluster)
+        await cluster.follow("Use beside STONITH", as_node1=owner)
+
+
+async def cut_heartbeat_with_stonith(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    """The owner switches the standby off, which then boots without a heartbeat."""
+    async with undisturbed(cluster, owner, seconds=0):
+        await owner.run(f"ip route add blackhole {standby.address}")
+        await switch_off_on_request(standby, by=owner)
+        await standby.boot()
+        await standby.until("crm_mon -1 | grep 'partition WITHOUT quorum'")
+        await cluster.until_writing(owner, seconds=LONG_FAULT_SECONDS)
+        assert not is_switch_off_requested(owner, by=standby)
+        await owner.run(f"ip route delete blackhole {standby.address}")
+
+
+async def lose_owners_site_with_stonith(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    await cut_power(cluster, owner)
+    await wait_until(lambda: is_switch_off_requested(owner, by=standby), within=RECOVERY_SECONDS, what="fencing")
+    await cluster.follow("Confirm the loss of a site", as_node1=owner)
+    await expect_failover(cluster, standby)
+
+
+async def boot_one_node_with_stonith(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    await asyncio.gather(owner.kill(), standby.kill())
+    await owner.boot()
+    await owner.until("crm_mon -1 | grep 'partition WITHOUT quorum'")
+    await cluster.follow("Start one node alone", as_node1=owner)
+    await expect_failover(cluster, owner)
+
+
+class TestWithPcsAndStonith:
+    @pytest_asyncio.fixture(scope="class", loop_scope="module")
+    @classmethod
+    async def cluster(
+        cls, require_root: None, tmp_path_factory: pytest.TempPathFactory
+    ) -> AsyncIterator[QuorumCluster]:
+        system = node_files("pcs-node", "pcs")
+        async with nodes_with_storage(tmp_path_factory.mktemp("pcs"), EmptySites, system, PcsCluster) as up:
+            yield up
+
+    async def test_service_fails_over_before_and_after_stonith_is_enabled(
+        self, cluster: QuorumCluster, record_property: Report
+    ) -> None:
+        for fault, restarts in (
+            (lose_owners_site, 1),
+            (enable_stonith, 0),
+            (cut_heartbeat_with_stonith, 0),
+            (lose_owners_site_with_stonith, 1),
+            (boot_one_node_with_stonith, 1),
+        ):
+            assert (await check_fault(cluster, fault, record_property)).restarts == restarts
 
 
 @pytest.mark.usefixtures("require_root")
