@@ -14,6 +14,7 @@ from storage_model.volume import Buffer
 
 MAX_RECV_DATA_SEGMENT_LENGTH = 1 << 20
 _LOGIN_SEGMENT_LENGTH = 8192  # RFC 7143 §13.12: applies to both sides during login
+_MAX_PAIRS_PER_PDU = 1024  # far more than an array accepts or sends
 
 KEY_LIMITS = {
     # The relay maps connections one to one and does not support connection recovery (§13.2, §13.20).
@@ -50,11 +51,15 @@ class TextStream:
     def rewrite_segment(self, segment: Buffer, more_follows: bool, limit: int) -> bytes:
         """Return the rewritten data segment, at most ``limit`` bytes long.
 
-        Raises RemoteProtocolError (reason: a RejectReason) if the rewritten text does not fit.
+        Raises RemoteProtocolError (reason: a RejectReason) if the text has too many pairs, or does not fit.
         """
         # Only whole pairs can be rewritten, so an unfinished one waits for the next PDU.
         text = self._partial_pair + bytes(segment)
         self._partial_pair = b""
+        # A discovery session needs no secret, and rewriting the pairs of one long PDU would take most of a second.
+        if text.count(b"\0") > _MAX_PAIRS_PER_PDU:
+            raise RemoteProtocolError(f"more than {_MAX_PAIRS_PER_PDU} keys in one PDU", _TOO_LONG)
+
         if more_follows:
             whole, _, self._partial_pair = text.rpartition(b"\0")
             text = whole + b"\0" if whole else b""

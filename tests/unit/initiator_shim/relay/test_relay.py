@@ -470,3 +470,10 @@ def test_request_that_overtakes_the_login_response_is_refused(
     with pytest.raises(RemoteProtocolError, match="one Login Request at a time"):
         bench.host_sends(request_type(itt=2, data=format_text({"InitiatorName": "another"})))
     assert bench.relay.initiator_name == HOST_NAME
+
+
+def test_text_with_too_many_keys_is_refused_before_it_is_rewritten() -> None:
+    bench = Bench()
+    with pytest.raises(RemoteProtocolError, match="keys in one PDU"):
+        bench.host_sends(login_request({}, data=b"a=b\0" * 2000 + format_text({"InitiatorName": HOST_NAME})))
+    assert not bench.relay.initiator_name
