@@ -550,6 +550,9 @@ class Connection:
             cmd_sn = int.from_bytes(raw.bhs[24:28])
             for ready in self._window.receive(cmd_sn, raw):
                 self._deliver(ready)
+            # Discovery needs no secret, so it must not store requests, and then have them all processed at once.
+            if self._login.is_discovery and not self._window.can_accept_next:
+                raise RemoteProtocolError("gap in the CmdSN of a discovery session", RejectReason.PROTOCOL_ERROR)
 
     def _receive_login(self, raw: RawPdu, refusal: RemoteProtocolError | None) -> None:
         event = self._login_phase.receive(raw, refusal)

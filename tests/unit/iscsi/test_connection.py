@@ -180,6 +180,12 @@ def test_discovery_session_answers_send_targets_and_rejects_scsi_commands() -> N
     assert driver.send(driver.read(1, 10, cmd_sn=101))[0].opcode == RejectPdu.opcode
 
 
+def test_discovery_session_cannot_queue_requests_behind_a_gap_in_cmd_sn() -> None:
+    driver = discovery()
+    assert not driver.send(TextRequestPdu(itt=4, cmd_sn=101, data=format_text({"SendTargets": "All"})))
+    assert driver.connection.phase is Phase.ENDED
+
+
 @pytest.mark.parametrize(
     ("value", "answer"),
     [
