@@ -20,6 +20,7 @@ BUDGET_BYTES = 4 << 10
 """The input per iteration. It covers a whole login, because a listener accepts one connection per iteration."""
 READ_BYTES = 1 << 10
 _MIN_COST_BYTES = 256  # a single byte can complete a request
+_EARLIER_INPUT_DIVISOR = 4  # an iteration then completes about 16 KiB of earlier input, or one longer request
 
 
 class InputThrottle:
@@ -41,7 +42,8 @@ class InputThrottle:
             asyncio.get_running_loop().call_soon(self._renew_budget)
 
         cost_bytes = max(len(connection.pending), _MIN_COST_BYTES)
-        self._spent_bytes += cost_bytes
+        # This input may complete a request that includes all earlier input, which the protocol then parses at once.
+        self._spent_bytes += max(cost_bytes, connection.attained_bytes // _EARLIER_INPUT_DIVISOR)
         connection.attained_bytes += cost_bytes
         return True
 

@@ -76,6 +76,21 @@ async def test_all_connections_share_one_budget_per_iteration(service: Service) 
     assert all(receiver.data == FLOOD for receiver in service.clients)
 
 
+async def test_long_requests_are_completed_in_separate_iterations(service: Service) -> None:
+    receivers = [await service.connect() for _ in range(FLOODING_CLIENTS)]
+    for client in service.clients.values():
+        client.sendall(bytes(16 << 10))
+    await wait_until(lambda: all(len(receiver.data) == 16 << 10 for receiver in receivers))
+
+    for client in service.clients.values():
+        client.sendall(b"\n")
+    async with asyncio.timeout(30):
+        while not all(receiver.data.endswith(b"\n") for receiver in receivers):
+            before = service.received_bytes
+            await asyncio.sleep(0)
+            assert service.received_bytes - before <= 2
+
+
 async def test_new_client_overtakes_a_flood(service: Service) -> None:
     await service.flood()
     newcomer = await service.connect()
