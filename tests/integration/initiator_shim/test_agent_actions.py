@@ -11,6 +11,7 @@ import pytest
 
 from initiator_shim.resource_agent.linux import LinuxDisk
 from initiator_shim.resource_agent.ocf import ExitStatus
+from initiator_shim.resource_agent.ownership import DiskReserved
 from initiator_shim.resource_agent.state import StateFile, is_locked
 from target.testing.harness.waiting import wait_until
 from tests.support.fake_kernel import CHALLENGE, DATA, QUORUM, WAIT_SECONDS, Devices, FakeKernel, running_kernel
@@ -186,6 +187,23 @@ async def test_joining_volume_is_fenced_once_and_only_while_unused(
 
     clear_reservation(rival, DATA.far)
     await until_failed(node)
+
+
+@pytest.mark.slow
+async def test_joining_volume_is_not_registered_without_the_quorum_disk(lab: QuorumSites, node: FakeKernel) -> None:
+    assert await node.run("start") == OK
+    await add_logs(lab, "node1")
+    sent = set()
+
+    def refuse_renewals(disk: LinuxDisk, cdb: bytes) -> None:
+        sent.add(cdb)
+        if cdb == RESERVE_6:
+            raise DiskReserved("the quorum disk is reserved")
+
+    node.before_command = refuse_renewals
+    node.attach(LOGS_LUN)
+    await wait_until(lambda: REGISTER in sent or "not fenced: the quorum disk" in node.journal, within=WAIT_SECONDS)
+    assert REGISTER not in sent
 
 
 @pytest.mark.slow
