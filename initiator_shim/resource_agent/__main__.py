@@ -32,6 +32,7 @@ class Quorum(Agent):
 
     def __init__(self, environment: Mapping[str, str]) -> None:
         super().__init__("quorum", environment)
+        self._known_group = self._group
         self._state = StateFile(self._state_path)
         self._listed_maps = [MultipathMap(Path(name)) for name in environment.get("OCF_RESKEY_data", "").split()]
 
@@ -112,7 +113,10 @@ class Quorum(Agent):
     def _list_volumes(self) -> dict[str, Volume | None]:
         members: group.Members = {str(each.path): each for each in self._listed_maps}
         if self._group:
-            members = group.list_members(self._shim, self._group, self._lun)
+            present_group, members = group.list_members(self._shim, self._lun)
+            if present_group != self._known_group:
+                self._known_group = present_group
+                journal.warn(f"the quorum disk's group is now {present_group}; the parameter group must name it")
 
         volumes: dict[str, Volume | None] = dict.fromkeys(members)
         for name, multipath_map in members.items():

@@ -23,7 +23,7 @@ def find_quorum_lun(shim: str, group: str) -> int:
     problem: DiskError = NoSession(f"this node has no disk at {shim}")
     for disk in disks.values():
         try:
-            luns = _list_luns(disk, group)
+            luns = _list_groups(disk).get(group, {})
             break
         except DiskError as error:  # Linux keeps the device of a removed LUN
             problem = error
@@ -40,19 +40,26 @@ def find_quorum_lun(shim: str, group: str) -> int:
     raise problem
 
 
-def list_members(shim: str, group: str, quorum_lun: int) -> Members:
-    """Return the data volumes of the group that this node may use. Raises DiskError."""
-    luns = _list_luns(linux.find_disk(shim, quorum_lun), group)
-    disks = linux.list_disks(shim)
+def list_members(shim: str, quorum_lun: int) -> tuple[str, Members]:
+    """Return the present group of a quorum disk, and those of its data volumes that this node may use.
 
+    Raises DiskError.
+    """
+    groups = _list_groups(linux.find_disk(shim, quorum_lun))
+    group = next((name for name, luns in groups.items() if quorum_lun in luns.values()), None)
+    if group is None:
+        raise DiskError(f"the quorum disk at LUN {quorum_lun} is no longer replicated; see pairvol status")
+
+    disks = linux.list_disks(shim)
     members: Members = {}
-    for name, lun in luns.items():
+    for name, lun in groups[group].items():
         if lun != quorum_lun:
             members[name] = disks[lun].find_map() if lun in disks else None
-    return members
+    return group, members
 
 
-def _list_luns(path: DiskPath, group: str) -> dict[str, int]:
+def _list_groups(path: DiskPath) -> dict[str, dict[str, int]]:
+    """Return the LUNs of each group, by the names of the group and the volume."""
     from storage_model.formats import decode_json  # imported lazily, to keep the monitor action cheap
 
     report = path.execute(_REPORT_PAIR_NAMES, data_in_length=_NAMES_BYTES)
@@ -60,7 +67,11 @@ def _list_luns(path: DiskPath, group: str) -> dict[str, int]:
         pairs = decode_json(list[tuple[int, str, str]], report.partition(b"\0")[0])
     except ValueError:
         raise DiskError("the array's list of volumes is too long; give this node fewer volumes") from None
-    return {name: lun for lun, name, its_group in pairs if its_group == group}
+
+    groups: dict[str, dict[str, int]] = {}
+    for lun, name, group in pairs:
+        groups.setdefault(group, {})[name] = lun
+    return groups
 
 
 def _is_quorum_disk(path: DiskPath) -> bool:

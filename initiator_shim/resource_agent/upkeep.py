@@ -88,11 +88,12 @@ class Upkeep:
 
     @contextmanager
     def _noting_loss(self, volume: Volume) -> Iterator[None]:
-        """Survive the loss of a volume that has joined later. A new owner also takes those of the start."""
+        """Survive the loss of a volume that has joined later, unless it is the last. A new owner takes them all."""
         try:
             yield
         except NotOwner:
-            if volume.map in self._initial_maps:
+            is_last = all(each.map == volume.map for each in self._list_acquired())
+            if volume.map in self._initial_maps or is_last:
                 raise
             self._lost_maps.add(volume.map)
             journal.warn(f"{volume.name}: this node's key was removed; restart the resource to fence the volume again")

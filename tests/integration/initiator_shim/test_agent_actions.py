@@ -244,6 +244,18 @@ async def test_owner_whose_commands_are_held_gives_up_both_resources(node: FakeK
     assert await node.run("start", CHALLENGE) == OK
 
 
+@pytest.mark.slow
+async def test_owner_keeps_checking_its_volumes_after_a_rename_of_the_group(lab: QuorumSites, node: FakeKernel) -> None:
+    assert await node.run("start") == OK
+    await lab.run("volume set data --group shop")
+    await node.until_logged("data: has left")
+    await lab.run("volume set quorum --group shop")
+    await node.until_logged("group is now shop")
+
+    clear_reservation(node, DATA.near)
+    await until_failed(node)
+
+
 async def test_monitor_fails_an_unfinished_start_and_continues_that_of_0_4(node: FakeKernel) -> None:
     node.parameters = f"lun=0 data={DATA.map}"
     node.offline = {DATA.far}
