@@ -125,7 +125,8 @@ class Quorum(Agent):
         return volumes
 
     def _list_acquired_maps(self) -> list[MultipathMap]:
-        return self._listed_maps or self._state.read().maps
+        state = self._state.read()
+        return self._listed_maps or [each for each in state.maps if each not in state.departed_maps]
 
     def _prepare_volumes(self) -> list[Volume]:
         """Return the attached volumes, without the mappings that udev has put on them. Raises DiskError."""

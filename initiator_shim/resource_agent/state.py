@@ -8,6 +8,8 @@ from typing import NamedTuple
 from initiator_shim.resource_agent.linux import LinuxDisk, MultipathMap
 
 _STARTED = "started"
+_LEFT = "left:"
+_RETURNED = "returned:"
 
 
 class State(NamedTuple):
@@ -18,6 +20,8 @@ class State(NamedTuple):
     registered_nexuses: list[str]
     maps: list[MultipathMap]
     """The volumes that this node has acquired with ``key``, even if it has lost them since."""
+    departed_maps: set[MultipathMap]
+    """Those ``maps`` that have left the group, and may belong to another service now."""
     has_started: bool
 
     @property
@@ -40,9 +44,18 @@ class StateFile:
         """Return the state. It is empty if the start has not saved the defender's pid."""
         complete_lines, _, _ = self.path.read_text().rpartition("\n")
         pid, key, *words = complete_lines.split() or ("0", "0")
-        maps = [MultipathMap(Path(word)) for word in words if word.startswith("/")]
-        nexuses = [word for word in words if not word.startswith("/") and word != _STARTED]
-        return State(int(pid), int(key, 16), nexuses, maps, _STARTED in words)
+
+        state = State(int(pid), int(key, 16), [], [], set(), _STARTED in words)
+        for word in words:
+            if word.startswith("/"):
+                state.maps.append(MultipathMap(Path(word)))
+            elif word.startswith(_LEFT):
+                state.departed_maps.add(MultipathMap(Path(word.removeprefix(_LEFT))))
+            elif word.startswith(_RETURNED):
+                state.departed_maps.discard(MultipathMap(Path(word.removeprefix(_RETURNED))))
+            elif word != _STARTED:
+                state.registered_nexuses.append(word)
+        return state
 
     def save_defender(self, pid: int, key: int) -> None:
         self._append(f"{pid} {key:#x}")
@@ -52,6 +65,12 @@ class StateFile:
 
     def save_map(self, multipath_map: MultipathMap) -> None:
         self._append(str(multipath_map.path))
+
+    def save_departure(self, multipath_map: MultipathMap) -> None:
+        self._append(f"{_LEFT}{multipath_map.path}")
+
+    def save_return(self, multipath_map: MultipathMap) -> None:
+        self._append(f"{_RETURNED}{multipath_map.path}")
 
     def save_start(self) -> None:
         self._append(_STARTED)

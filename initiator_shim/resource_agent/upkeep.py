@@ -78,7 +78,11 @@ class Upkeep:
         present_maps = {volume.map for volume in volumes.values()}
         for volume in self._volumes.values():
             if volume.map not in present_maps:
+                self._state.save_departure(volume.map)
                 journal.info(f"{volume.name}: has left the group, and is no longer checked")
+        for multipath_map in self._state.read().departed_maps & present_maps:
+            self._state.save_return(multipath_map)
+
         self._initial_maps &= present_maps  # Linux keeps a map even if another volume gets its LUN
         self._volumes = volumes
 

@@ -256,6 +256,22 @@ async def test_owner_keeps_checking_its_volumes_after_a_rename_of_the_group(lab:
     await until_failed(node)
 
 
+@pytest.mark.slow
+async def test_loss_spares_a_volume_that_has_moved_to_another_group(lab: QuorumSites, node: FakeKernel) -> None:
+    await add_logs(lab, "node1")
+    node.attach(LOGS_LUN)
+    assert await node.run("start") == OK
+    await lab.run("volume set logs --group wiki")
+    await node.until_logged("logs: has left")
+    node.holders[LOGS.map] = [LOGICAL_VOLUME]
+    node.mounted.add(LOGICAL_VOLUME)
+
+    clear_reservation(node, DATA.near)
+    await wait_until(lambda: not is_locked(node.directory / "pairvol-quorum.state"), within=WAIT_SECONDS)
+    assert node.queueing == {LOGS.map}
+    assert not node.removed_at_close
+
+
 async def test_monitor_fails_an_unfinished_start_and_continues_that_of_0_4(node: FakeKernel) -> None:
     node.parameters = f"lun=0 data={DATA.map}"
     node.offline = {DATA.far}
