@@ -308,19 +308,20 @@ def _list_stack(device: Path) -> list[Path]:
 
 def _run(*command: str) -> str:
     """Run a system program, and return its output. Raises DiskError."""
-    environment = {"PATH": _PROGRAM_PATH}
     try:
-        result = subprocess.run(  # noqa: S603 - fixed programs, without a shell
-            command, capture_output=True, text=True, env=environment, timeout=_PROGRAM_TIMEOUT_SECONDS
+        process = subprocess.Popen(  # noqa: S603 - fixed programs, without a shell
+            command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env={"PATH": _PROGRAM_PATH}
         )
+        output, error_output = process.communicate(timeout=_PROGRAM_TIMEOUT_SECONDS)
     except subprocess.TimeoutExpired:
+        process.kill()  # without a wait, because a program that has I/O queued in a map cannot exit
         cause = f"no result within {_PROGRAM_TIMEOUT_SECONDS:g} s"
     except OSError as error:
         cause = str(error.strerror)
     else:
-        if not result.returncode:
-            return result.stdout
-        cause = (result.stderr or result.stdout).partition("\n")[0]
+        if not process.returncode:
+            return output
+        cause = (error_output or output).partition("\n")[0]
     raise DiskError(f"{' '.join(command)}: {cause}")
 
 
