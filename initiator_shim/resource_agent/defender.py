@@ -3,13 +3,15 @@
 Pacemaker's monitor action cannot do that, because it is delayed under load and suspended in maintenance mode.
 
 An array that is cut off holds each command for 20 s, and SG_IO cannot be interrupted. Each job therefore has a thread:
-the renewal, the check that the node can still write, the upkeep of the volumes, and a timer. The timer sends no
-command. It counts the time for which the node has neither renewed the disk nor been able to write.
+the renewal, the check that the node can still write through the shim, the same for its other paths, the upkeep of the
+volumes, and a timer. The timer sends no command.
+It counts the time for which the node has neither renewed the disk nor been able to write.
 """
 
 import queue
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import partial
 
 from initiator_shim.resource_agent import journal, ownership
 from initiator_shim.resource_agent.ownership import RENEWAL_TIMEOUT_SECONDS, DiskError, DiskPath
@@ -24,16 +26,20 @@ HELD_TIMEOUT_SECONDS = 28.0
 """The time after which a node gives up in any case. It outlasts one held command, and the check that follows it."""
 _OVERDUE_SECONDS = 2.0
 
+WriteCheck = Callable[[], bool]
+
 
 class Defence:
-    """The evidence that this node may keep its service. Each method runs in a thread of its own."""
+    """The evidence that this node may keep its service. Each method runs in a thread of its own.
 
-    def __init__(self, quorum: DiskPath, can_write: Callable[[], bool]) -> None:
+    Each of ``write_checks`` returns True if the node can write on certain paths.
+    """
+
+    def __init__(self, quorum: DiskPath, write_checks: Iterable[WriteCheck]) -> None:
         self._quorum = quorum
-        self._can_write = can_write
         self._renewal_error: DiskError | None = None
         self._unconfirmed_seconds = 0.0
-        self._failed_checks = 0
+        self._failed_checks = dict.fromkeys(write_checks, 0)
 
     def renew(self) -> None:
         """Repeat the RESERVE. A conflict is not a loss, because the shim also returns one if its array is late."""
@@ -50,26 +56,26 @@ class Defence:
         self._renewal_error = None
         self._confirm()
 
-    def check_writes(self) -> None:
+    def check_writes(self, can_write: WriteCheck) -> None:
         """If the renewal has failed or is overdue, check that this node can still write. Raises NotOwner."""
         if self._renewal_error is None and self._unconfirmed_seconds <= _OVERDUE_SECONDS:
             return
-        if self._can_write():
+        if can_write():
             self._confirm()
         else:
-            self._failed_checks += 1
+            self._failed_checks[can_write] += 1
 
     def tick(self) -> None:
         """Raise DiskError if this node must stop. Unlike a clock, ticks do not count a pause of the whole node."""
         self._unconfirmed_seconds += TICK_SECONDS
-        is_refused = self._renewal_error is not None and self._failed_checks >= MIN_FAILED_CHECKS
+        is_refused = self._renewal_error is not None and min(self._failed_checks.values()) >= MIN_FAILED_CHECKS
         timeout_seconds = RENEWAL_TIMEOUT_SECONDS if is_refused else HELD_TIMEOUT_SECONDS
         if self._unconfirmed_seconds > timeout_seconds:
             raise self._renewal_error or DiskError(f"the array has not answered for {timeout_seconds:g} s")
 
     def _confirm(self) -> None:
         self._unconfirmed_seconds = 0.0
-        self._failed_checks = 0
+        self._failed_checks = dict.fromkeys(self._failed_checks, 0)
 
 
 def defend(quorum: DiskPath, upkeep: Upkeep) -> Exception:
@@ -84,8 +90,12 @@ def defend(quorum: DiskPath, upkeep: Upkeep) -> Exception:
         except Exception as error:
             errors.put(error)
 
-    defence = Defence(quorum, upkeep.can_write)
-    for job in (defence.renew, defence.check_writes, defence.tick):
+    # A frozen array holds the check on its own path, which must not keep the node from finding the other site.
+    write_checks = [partial(upkeep.can_write, through_shim=each) for each in (True, False)]
+    defence = Defence(quorum, write_checks)
+    checking = [partial(defence.check_writes, check) for check in write_checks]
+
+    for job in (defence.renew, defence.tick, *checking):
         threading.Thread(target=repeat, args=[job, TICK_SECONDS], daemon=True).start()
     threading.Thread(target=repeat, args=[upkeep.run_once, UPKEEP_SECONDS], daemon=True).start()
 

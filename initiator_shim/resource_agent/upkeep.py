@@ -29,12 +29,15 @@ class Upkeep:
         self._problems: set[str] = set()
         self._earlier_problems: set[str] = set()
 
-    def can_write(self) -> bool:
-        """Return True if each volume still has this node's key at its primary. Raises NotOwner. Thread-safe."""
+    def can_write(self, *, through_shim: bool) -> bool:
+        """Return True if each volume still has this node's key at its primary, on the shim's path or on the others.
+
+        Raises NotOwner. Thread-safe.
+        """
         volumes = self._list_acquired()
         for volume in volumes:
             with self._noting_loss(volume):
-                if not volume.has_key_at_primary():
+                if not volume.has_key_at_primary(through_shim=through_shim):
                     return False
         return any(volume.map not in self._lost_maps for volume in volumes)
 

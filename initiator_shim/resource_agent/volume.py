@@ -4,7 +4,6 @@ Paths that lack the key are kept out of the map, because dm-multipath does not r
 CONFLICT. The state file lists the paths that have it.
 """
 
-import contextlib
 import struct
 
 from initiator_shim.resource_agent import journal, linux, ownership
@@ -48,18 +47,15 @@ class Volume:
     def fence_others(self) -> None:
         ownership.fence_others(self._quorum, self.find_paths(), self._state.read().key)
 
-    def has_key_at_primary(self) -> bool:
-        """Return True if this node can write on any path. Raises only NotOwner, if it has been fenced."""
+    def has_key_at_primary(self, *, through_shim: bool) -> bool:
+        """Return True if this node can write on the shim's path, or else on another. Raises only NotOwner."""
         try:
             state = self._state.read()
             disks = [each for each in self.map.list_disks() if each.nexus in state.registered_nexuses]
-            online = [disk for disk in disks if disk.is_online]
+            chosen = [disk for disk in disks if (disk.session == self._quorum.session) == through_shim]
+            online = [disk for disk in chosen if disk.is_online]
         except (DiskError, OSError):  # a disk has just disappeared
             return False
-
-        # The shim's path comes last, because its array has failed to renew, and may hold each command.
-        with contextlib.suppress(DiskError, OSError):
-            online.sort(key=lambda disk: disk.session == self._quorum.session)
         return ownership.has_key_at_primary(self.name, online, state.key)
 
     def remove_holders(self) -> None:

@@ -272,6 +272,25 @@ async def test_loss_spares_a_volume_that_has_moved_to_another_group(lab: QuorumS
     assert not node.removed_at_close
 
 
+@pytest.mark.slow
+async def test_held_check_through_the_shim_does_not_delay_that_of_the_other_site(node: FakeKernel) -> None:
+    assert await node.run("start") == OK
+    is_repaired = threading.Event()
+    far_commands = []
+
+    def hold_near(disk: LinuxDisk, cdb: bytes) -> None:
+        if disk == DATA.far:
+            far_commands.append(cdb)
+        else:
+            is_repaired.wait()
+
+    node.before_command = hold_near
+    try:
+        await wait_until(lambda: len(far_commands) > 8, within=20, what="repeated checks at the other site")
+    finally:
+        is_repaired.set()
+
+
 async def test_monitor_fails_an_unfinished_start_and_continues_that_of_0_4(node: FakeKernel) -> None:
     node.parameters = f"lun=0 data={DATA.map}"
     node.offline = {DATA.far}
