@@ -25,6 +25,7 @@ from initiator_shim.resource_agent.volume import Volume
 _STOP_CLEANUP_SECONDS = 30.0
 """The time after which a stop adds no more paths. Without STONITH, a stop that times out needs an operator."""
 _UDEV_PROBE_SECONDS = 10.0
+_NO_VOLUME = "this node has no data volume of the quorum disk's group; see pairvol host list"
 
 
 class Quorum(Agent):
@@ -96,7 +97,10 @@ class Quorum(Agent):
             raise InvalidParameter("replace lun and data with group, or set data to /dev/mapper/WWID of each volume")
 
     def _list_obstacles(self) -> Iterator[str]:
-        for name, volume in self._list_volumes().items():
+        volumes = self._list_volumes()
+        if not volumes:
+            yield _NO_VOLUME
+        for name, volume in volumes.items():
             if volume is None:
                 yield f"{name}: {NOT_ATTACHED}"
                 continue
@@ -133,7 +137,7 @@ class Quorum(Agent):
         members = self._list_volumes()
         volumes = [volume for volume in members.values() if volume is not None]
         if not members:
-            raise DiskError(f"this node has no data volume of the group {self._group}; see pairvol host list")
+            raise DiskError(_NO_VOLUME)
 
         # A missing volume is only logged, because the service may not use it yet. But it must be impossible to mount.
         for name, volume in members.items():

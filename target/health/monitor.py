@@ -100,7 +100,7 @@ SPACE_CHECK_SECONDS = 5.0
 SECOND_LOGIN_SECONDS = 30.0
 """How long a host may use a volume with automatic failover at only one site before that is reported."""
 FENCING_SECONDS = 10.0
-"""How long an owner may take from fencing one volume of its group to fencing all. The agent checks every 5 s."""
+"""How long an owner may take from fencing one volume of its group to fencing all. The agent checks every 2 s."""
 ACCESS_CHANGE_SECONDS = 5.0
 """How long after a change of the access rules they are not compared with the peer's."""
 REKEY_SECONDS = 10.0

@@ -148,6 +148,11 @@ async def test_validation_names_each_obstacle(lab: QuorumSites, node: FakeKernel
     assert await node.run("validate-all") == FAILED
     assert "reservation_key" in node.exit_reason and "logs: this node has no multipath map" in node.exit_reason
 
+    for name in ("data", "logs"):
+        await lab.run(f"volume set {name} --group other")
+    assert await node.run("validate-all") == FAILED
+    assert "no data volume" in node.exit_reason
+
     node.parameters = "group=shpo"
     assert await node.run("validate-all") == FAILED
     assert "no quorum disk of a group shpo" in node.exit_reason
