@@ -53,6 +53,8 @@ class VolumeSurvey(Message, frozen=True):
     is_half_copied: bool = False
     tuning: Tuning = NO_TUNING
     """The link protocol has the tuning beside the other settings; :attr:`settings` combines them."""
+    hidden_from: tuple[str, ...] = ()
+    """Those of ``reserved_by`` that are logged in here, but have no access to the volume."""
 
     @property
     def settings(self) -> VolumeSettings:
@@ -125,6 +127,11 @@ def describe_volume(context: Context, volume: SiteVolume) -> VolumeSurvey:
     # A snapshot of a group has one record for each volume, all with the same number.
     group_snapshots = [each for each in snapshots if len(array.snapshots.table.list_records(number=each.number)) > 1]
 
+    reserved_by = volume.list_reserving_hosts()
+    nexuses = [each.nexus for each in array.portal.logged_in if each.nexus is not None]
+    logged_in = {each.initiator_name for each in nexuses}
+    admitted = {each.initiator_name for each in nexuses if unit.lun in array.server.visible_units(each)}
+
     return VolumeSurvey(
         untuned_settings=replace(settings, tuning=NO_TUNING),
         tuning=settings.tuning,
@@ -138,7 +145,8 @@ def describe_volume(context: Context, volume: SiteVolume) -> VolumeSurvey:
         is_current=control is None or control.replica.current.data is DataState.UP_TO_DATE,
         is_half_copied=control is not None and divergence.is_half_copied(control.replica),
         is_managed=volume_config.is_managed,
-        reserved_by=tuple(volume.list_reserving_hosts()),
+        reserved_by=tuple(reserved_by),
+        hidden_from=tuple(host for host in reserved_by if host in logged_in - admitted),
         used_by=tuple(volume.list_users()),
         is_named_by_lun=any(volume_config.lun in (rule.luns or ()) for rule in config.access),
         has_snapshots=bool(snapshots),
@@ -205,12 +213,17 @@ def list_replicas(sites: Iterable[InspectedSite]) -> list[tuple[InspectedSite, V
 def list_dead_hosts(
     sites: Sequence[InspectedSite], name: str, replicas: Iterable[tuple[InspectedSite, VolumeSurvey]]
 ) -> tuple[str, ...]:
-    """Return the hosts that are registered with the volume or reserve it. Raises UserError if one is logged in."""
+    """Return the hosts that are registered with the volume or reserve it. Raises UserError if one can use it."""
     hosts = sorted({host for _, volume in replicas for host in volume.reserved_by})
-    if live := [host for host in hosts if any(host in site.facts.logged_in for site in sites)]:
+    admitted: set[str] = set()
+    for site in sites:
+        hidden_from = () if site.facts.volume is None else site.facts.volume.hidden_from
+        admitted |= set(site.facts.logged_in).difference(hidden_from)
+
+    if live := [host for host in hosts if host in admitted]:
         raise UserError(
             f"volume {name} is reserved or registered by {', '.join(live)}",
-            fix="stop the cluster that uses it, or log that host out",
+            fix="log that host out, or end its access with pairvol host remove HOST --volume NAME",
         )
     return tuple(hosts)
 

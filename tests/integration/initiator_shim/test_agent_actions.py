@@ -296,6 +296,22 @@ async def test_held_check_through_the_shim_does_not_delay_that_of_the_other_site
         is_repaired.set()
 
 
+@pytest.mark.slow
+async def test_volume_is_removed_from_a_running_cluster_as_the_error_advises(
+    lab: QuorumSites, node: FakeKernel
+) -> None:
+    await add_logs(lab, "node1")
+    node.attach(LOGS_LUN)
+    assert await node.run("start") == OK
+    refused = await lab.sites.cli("berlin", "volume", "remove", "logs", "--force")
+    assert "pairvol host remove" in refused.error
+
+    await lab.run("host remove node1 --volume logs --force")
+    await lab.run("volume remove logs --force")
+    await node.until_logged("logs: has left")
+    assert await node.run("monitor") == OK
+
+
 async def test_monitor_fails_an_unfinished_start_and_continues_that_of_0_4(node: FakeKernel) -> None:
     node.parameters = f"lun=0 data={DATA.map}"
     node.offline = {DATA.far}
