@@ -7,14 +7,17 @@ from tests.system.clusters.cluster import GUEST_SCRIPTS
 from tests.system.clusters.quorum_cluster import RECOVERY_SECONDS, Node, QuorumCluster
 
 _PASSWORD = "password-of-the-test"
+_PREPARE = """
+    install -d -m 700 /var/lib/pcsd /var/log/pcsd  # the work of the package's maintainer script
+    rm /etc/init.d/*  # in a guest, systemctl needs so long for these that pcs would time out
+"""
 
 
 class PcsCluster(QuorumCluster):
     """A cluster that pcs has created."""
 
     async def set_up_cluster(self) -> None:
-        # The work of the package's maintainer script.
-        await asyncio.gather(*(node.run("install -d -m 700 /var/lib/pcsd /var/log/pcsd") for node in self.nodes))
+        await asyncio.gather(*(node.run(_PREPARE) for node in self.nodes))
 
         await self.follow("Use pcs", as_node1=self.nodes[0])
         await asyncio.gather(*(node.run("sync") for node in self.nodes))
