@@ -13,6 +13,7 @@ import sys
 from initiator_shim.resource_agent import ownership
 from initiator_shim.resource_agent.ocf import Agent, ExitStatus
 from initiator_shim.resource_agent.ownership import NotOwner
+from initiator_shim.resource_agent.state import is_any_stop_due
 
 
 class Challenge(Agent):
@@ -20,9 +21,9 @@ class Challenge(Agent):
 
     def start(self) -> ExitStatus:
         """Win the quorum disk, unless this node is already defending it. Raises NotOwner or DiskError."""
-        # A busy Pacemaker runs one action at a time, so an attempt at an isolated array would delay that stop.
-        if self._tenure.needs_stop:
-            raise NotOwner("this node has given up the quorum disk, and must stop its service first")
+        # A busy Pacemaker runs one action at a time, so an attempt at an isolated array would delay a stop.
+        if is_any_stop_due(self._directory) or self._tenure.needs_stop:
+            raise NotOwner("this node has given up a quorum disk, and must stop its service first")
 
         has_won = self._state_path.exists() and not self._tenure.is_lost
         if not (has_won or self._tenure.is_defended):

@@ -1,11 +1,16 @@
 """The files through which the actions and the defender of one node share their state. [IO]"""
 
+import contextlib
 import fcntl
 import os
+import time
 from pathlib import Path
 from typing import NamedTuple
 
 from initiator_shim.resource_agent.linux import LinuxDisk, MultipathMap
+
+STOP_SECONDS = 120.0
+"""The time for which a lost service has priority. If it is unmanaged or cannot stop, the others must still start."""
 
 _STARTED = "started"
 _LEFT = "left:"
@@ -112,6 +117,16 @@ class Tenure:
 
     def record_loss(self) -> None:
         self._loss.touch()
+
+
+def is_any_stop_due(directory: Path) -> bool:
+    """Return True if this node has just lost any quorum disk, and Pacemaker has yet to stop its service."""
+    for loss in directory.glob("pairvol-*.lost"):
+        with contextlib.suppress(FileNotFoundError):  # the node has won that disk again
+            is_recent = time.time() - loss.stat().st_mtime < STOP_SECONDS
+            if is_recent and loss.with_suffix(".lock").exists():
+                return True
+    return False
 
 
 def is_locked(path: Path) -> bool:

@@ -4,6 +4,7 @@ import os
 import signal
 import struct
 import threading
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -12,7 +13,7 @@ import pytest
 from initiator_shim.resource_agent.linux import LinuxDisk
 from initiator_shim.resource_agent.ocf import ExitStatus
 from initiator_shim.resource_agent.ownership import DiskReserved
-from initiator_shim.resource_agent.state import StateFile, is_locked
+from initiator_shim.resource_agent.state import STOP_SECONDS, StateFile, Tenure, is_locked
 from target.testing.harness.waiting import wait_until
 from tests.support.fake_kernel import CHALLENGE, DATA, QUORUM, WAIT_SECONDS, Devices, FakeKernel, running_kernel
 from tests.support.quorum_sites import QuorumSites, quorum_sites
@@ -310,6 +311,19 @@ async def test_volume_is_removed_from_a_running_cluster_as_the_error_advises(
     await lab.run("volume remove logs --force")
     await node.until_logged("logs: has left")
     assert await node.run("monitor") == OK
+
+
+async def test_challenge_waits_for_the_stop_of_another_service_but_not_for_ever(node: FakeKernel) -> None:
+    other = Tenure(f"{node.directory}/pairvol-other")
+    (node.directory / "pairvol-other.lock").touch()
+    assert await node.run("start", CHALLENGE) == OK
+
+    other.record_loss()
+    assert await node.run("start", CHALLENGE) == FAILED
+
+    long_ago = time.time() - STOP_SECONDS
+    os.utime(node.directory / "pairvol-other.lost", (long_ago, long_ago))
+    assert await node.run("start", CHALLENGE) == OK
 
 
 async def test_monitor_fails_an_unfinished_start_and_continues_that_of_0_4(node: FakeKernel) -> None:
