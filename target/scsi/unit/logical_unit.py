@@ -456,18 +456,8 @@ class LogicalUnit:
         self.copies = CopyOperations()
         self.error_counters = ErrorCounters()
         self.diagnostic_buffers = DiagnosticBuffers()
-        self.removal_preventers: set[ITNexus] = set()
-        self.omits_lun_in_cdb: set[ITNexus] = set()
-        """Nexuses whose latest TEST UNIT READY had no SCSI-2 LUN field. Bits 7:5 of their CDB byte 1 are never a LUN.
+        self._init_nexus_state()
 
-        A SCSI-2 initiator puts the LUN into every CDB, and in TEST UNIT READY those bits can mean nothing else. In READ
-        and WRITE they are also RDPROTECT and WRPROTECT, which must be rejected even if the value equals the LUN.
-        """
-        self.stale_nexuses: set[ITNexus] = set()
-        """The logged-in nexuses of the hosts that are stale at this LUN (``target.scsi.unit.attachments``).
-
-        The LU appears absent to them, except for discovery.
-        """
         self._is_started = self._is_loaded = True
         self._operation: BackgroundOperation | None = None
         self.offline: Offline | None = None
@@ -481,6 +471,20 @@ class LogicalUnit:
         self._is_read_only = write_protected or features.is_write_protected
         self.mode_pages: dict[int, bytearray] = {}
         self.reset_mode_pages()
+
+    def _init_nexus_state(self) -> None:
+        self.removal_preventers: set[ITNexus] = set()
+        self.omits_lun_in_cdb: set[ITNexus] = set()
+        """Nexuses whose latest TEST UNIT READY had no SCSI-2 LUN field. Bits 7:5 of their CDB byte 1 are never a LUN.
+
+        A SCSI-2 initiator puts the LUN into every CDB, and in TEST UNIT READY those bits can mean nothing else. In READ
+        and WRITE they are also RDPROTECT and WRPROTECT, which must be rejected even if the value equals the LUN.
+        """
+        self.stale_nexuses: set[ITNexus] = set()
+        """The logged-in nexuses of the hosts that are stale at this LUN (``target.scsi.unit.attachments``).
+
+        The LU appears absent to them, except for discovery.
+        """
 
     @property
     def volume(self) -> Volume:
