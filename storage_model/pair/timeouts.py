@@ -295,6 +295,15 @@ STOP_STALL_SECONDS: Final = 15.0
 """Time after which that wait ends if no resync makes progress."""
 STOP_ESTIMATE_SECONDS: Final = 5.0
 """Time for which a stopping array measures a copy before it can decide that the copy is too slow."""
+STOP_PATH_RETURN_SECONDS: Final = 8.0
+"""Maximum time for which a stopping array keeps an active/passive group that is in sync, until its multipath hosts have
+checked their paths to a peer that has just returned."""
+STOP_PATH_CHECKS_SECONDS: Final = 20.0
+"""The same for an active/active group, whose hosts need two checks. Its handover does not wait for them."""
+STOP_PATH_CHANGE_SECONDS: Final = 5.0
+"""Maximum time for which a stopping array keeps its sessions open, until each multipath host has received NOT READY."""
+STOP_FLUSH_TIMEOUT_SECONDS: Final = 2.0
+"""Time that a stopping array waits for the flush of its replicas before it hands them over."""
 
 assert LINK_CONNECT_TIMEOUT_SECONDS + 1.25 * LINK_RECONNECT_BACKOFF_SECONDS[-1] < STOP_LINK_WAIT_SECONDS, (
     "a peer that has just reported its start must have time to connect"

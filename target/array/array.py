@@ -9,12 +9,16 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from storage_model.errors import UserError
+from storage_model.formats import to_json_value
 from storage_model.nexus import ITNexus
+from storage_model.pair.timeouts import STOP_FLUSH_TIMEOUT_SECONDS
 from storage_model.process.locations import ISCSI_SOCKET
 from target.api.array_report import ArrayReport
 from target.api.health_report import Health
 from target.api.protocol import JsonObject
 from target.array.health_source import HealthSource
+from target.array.host_paths import REPORT_HOST_PATHS, HostPathsReport, summarise_paths
 from target.array.portals import list_portals_for_peer
 from target.array.remote_sites import RemoteSites
 from target.array.report import build_array_report
@@ -50,8 +54,6 @@ if TYPE_CHECKING:
     from target.array.peer import Peer
     from target.events.mqtt import EventBus
     from target.replication.replica.replica import Replica
-
-STOP_FLUSH_TIMEOUT_SECONDS = 2.0  # how long a shutdown waits for the replicas to flush before it closes the link
 
 
 class Array:
@@ -92,6 +94,7 @@ class Array:
             build_report=self.report,
             audit_pair_control=lambda *command: self.command_log.begin_pair_control(self.portal, *command),
             list_allowed_hosts=lambda lun, known: self.portal.access.list_hosts(lun, known),
+            clock=time.monotonic,
         )
 
         groups = all_portal_groups(config.portals, config.portal_groups)
@@ -133,6 +136,7 @@ class Array:
         self._management: RpcHandler = reject_call
         self._started_at = time.time()
         self._has_crashed = False
+        self._is_stopping = False
 
     @classmethod
     def open(
@@ -185,8 +189,11 @@ class Array:
 
     def list_initiators(self, lun: int) -> list[str]:
         """Return the initiator name of each session that has used or identified ``lun``, and can still see it."""
+        return [nexus.initiator_name for nexus in self._list_users(lun)]
+
+    def _list_users(self, lun: int) -> list[ITNexus]:
         nexuses = self.server.attachments.list_users(self.units[lun])
-        return [nexus.initiator_name for nexus in nexuses if lun in self.server.visible_units(nexus)]
+        return [nexus for nexus in nexuses if lun in self.server.visible_units(nexus)]
 
     def health(self) -> Health:
         """Return the health of this array and its peer. Waits for neither a disk nor the peer."""
@@ -279,12 +286,24 @@ class Array:
         await self.remote.crash()
         await self.history.close(has_crashed=True)
 
+    async def prepare_stop(self, report: Callable[[str], None]) -> None:
+        """Move hosts and groups to the peer as far as possible, and keep serving. Only :meth:`stop` may follow.
+
+        This can take minutes, and may be cancelled. ``report`` gets the progress as text.
+        """
+        self._is_stopping = True
+        if self.peer is not None:
+            from target.array.departure import Departure  # like Peer, which an array without a peer does not load
+
+            await Departure(self.peer, self.volumes, self._list_users, self._health.publish()).run(report)
+
     async def stop(self, *, gracefully: bool = False) -> None:
         """Stop the portals, then the link, and then close the volumes and the state directory.
 
         The portals stop first, so that every acknowledged write is in the volumes when they close. With ``gracefully``,
         initiators get a logout request and one second to comply.
         """
+        self._is_stopping = True
         self.history.make_current()
         await self._health.stop()
         await self._verify_schedule.stop()
@@ -317,7 +336,20 @@ class Array:
         return any(volume.is_stalled for volume in self.volumes.values())
 
     async def _execute_call(self, connection: RpcConnection, method: str, message: JsonObject) -> JsonObject:
+        if method == REPORT_HOST_PATHS:
+            return dict(to_json_value(self._report_host_paths()))
         return await self._management(connection, method, message)
+
+    def _report_host_paths(self) -> HostPathsReport:
+        if self._is_stopping:
+            raise UserError("this array is stopping too", fix="stop one array at a time")
+
+        pairs = {}
+        for volume in self.volumes.values():
+            if volume.control is not None and volume.control.replica.has_auto_failover:
+                paths = summarise_paths(self._list_users(volume.unit.lun), volume.unit.path_checks, time.monotonic())
+                pairs[volume.control.replica.identity.name] = paths
+        return HostPathsReport(pairs)
 
     def _publish_pair_status(self, replica: Replica) -> None:
         if self.events is not None:

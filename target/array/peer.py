@@ -492,6 +492,14 @@ class Peer:
         """Before a planned stop, let the peer catch up if it can. ``report`` gets the progress every few seconds."""
         await self._failover.wait_for_resyncs(time.monotonic, report)
 
+    @property
+    def can_hand_over_early(self) -> bool:
+        return self._failover.can_hand_over_early
+
+    async def hand_over_early(self, groups: Collection[PairGroup]) -> None:
+        """During a planned stop, let the peer take over those ``groups`` that are in sync."""
+        await self._failover.hand_over_early(groups)
+
     async def crash(self) -> None:
         """Close the link at once, for tests. :meth:`stop` then hands over no pair and clears no write-intent log."""
         self._has_crashed = True

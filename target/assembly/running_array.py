@@ -37,6 +37,7 @@ DEFERRED_MODULES = (
     "target.array.backing_point",
     "target.array.served_pair",
     "target.array.restore_pairs",
+    "target.array.departure",
     "target.array.peer",
     "target.replication.witness.signing_key",
 )

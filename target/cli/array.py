@@ -88,18 +88,18 @@ async def _serve(source: ConfigSource, config: ArrayConfig, control: FaultContro
             running.stops_gracefully = await stop_signals.get() is signal.SIGTERM
             sd_notify("STOPPING=1")
             if running.stops_gracefully:
-                await _wait_for_resyncs(running.array, stop_signals)
+                await _prepare_stop(running.array, stop_signals)
 
 
-async def _wait_for_resyncs(array: Array, stop_signals: "asyncio.Queue[signal.Signals]") -> None:
-    """Keep serving until the peer has caught up as far as it can, or until the next signal."""
+async def _prepare_stop(array: Array, stop_signals: "asyncio.Queue[signal.Signals]") -> None:
+    """Keep serving until the peer has taken over as far as it can, or until the next signal."""
     if array.peer is None:
         return
 
     def report(progress: str) -> None:
         sd_notify(f"STATUS={progress}\nEXTEND_TIMEOUT_USEC={STOP_EXTENSION_SECONDS * 1_000_000}")
 
-    waiting = asyncio.create_task(array.peer.wait_for_resyncs(report))
+    waiting = asyncio.create_task(array.prepare_stop(report))
     next_signal = asyncio.create_task(stop_signals.get())
     await asyncio.wait([waiting, next_signal], return_when=asyncio.FIRST_COMPLETED)
 

@@ -5,7 +5,7 @@ runs it once per batch. The order follows the status precedence of SAM-5 5.3.3 a
 
 1. No SCSI-2 or persistent reservation conflicts.
 2. No unit attention is pending.
-3. The ALUA state of the target port allows the command (SPC-4 5.15.2).
+3. The ALUA state of the target port allows the command (SPC-4 5.15.2), and no planned stop has ended the path.
 4. The replica of a paired LU is current, unless the command only describes the LU or manages its pair.
 5. No forbidden CDB bit is set.
 6. The medium is ready and, for a write, not write-protected.
@@ -60,6 +60,8 @@ def _runs_on_any_replica(row: CommandRow) -> bool:
 _ANY_REPLICA: Final = frozenset(
     (row.operation_code, row.service_action) for row in COMMAND_ROWS if _runs_on_any_replica(row)
 )
+_ON_DEPARTING_PATH: Final = _ANY_REPLICA - {(OperationCode.TEST_UNIT_READY, None)}
+_PORT_UNAVAILABLE: Final = AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_UNAVAILABLE_STATE
 
 
 class Admission:
@@ -91,6 +93,10 @@ class Admission:
 
         if self._port_groups.may_reject:
             self._port_groups.for_lun(lu.lun).check_command(nexus.target_port, row, cdb)
+        is_departing = lu.departing_nexuses and nexus in lu.departing_nexuses
+        if is_departing and (row.operation_code, row.service_action) not in _ON_DEPARTING_PATH:
+            raise CheckCondition(SenseKey.NOT_READY, _PORT_UNAVAILABLE)
+
         coordinator: UnitCoordinator | None = lu.gateway
         if lu.pair is not None and not lu.pair.allows_all_access:
             coordinator = lu.pair

@@ -28,6 +28,7 @@ from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, enc
 from storage_model.standards.scsi_target_port_groups import AccessState, StatusCode
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction, TaskFunctionResponse
 from storage_model.volume import (
+    NotReady,
     OutcomeUnknown,
     VolumeError,
 )
@@ -101,7 +102,7 @@ class DeviceServer:
     """The device server for all logical units and I_T nexuses of one array.
 
     ``logical_units`` maps LUN to LU and may change at run time. ``target_iqn`` names the target device in VPD page 83h.
-    ``port_groups`` lists the target ports; the default is one port.
+    ``port_groups`` lists the target ports; the default is one port. ``clock`` returns monotonic seconds.
     """
 
     def __init__(
@@ -115,8 +116,10 @@ class DeviceServer:
         build_report: Callable[[ITNexus], ArrayReport] = lambda nexus: ArrayReport("", "", "", 0, 0, (), ()),
         audit_pair_control: PairControlAudit = lambda nexus, lu, command: lambda error: None,
         list_allowed_hosts: Callable[[int, Collection[str]], Iterable[str]] = lambda lun, known: (),
+        clock: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self.logical_units = logical_units
+        self.clock = clock
         self.private_luns: dict[int, str] = {}
         """The LUNs that only one initiator sees, whatever the masks allow, with the name of that initiator."""
         self.host_load = HostLoad(lambda: any(len(lu.tasks) for lu in logical_units.values()))
@@ -532,6 +535,7 @@ class DeviceServer:
                 lu.omits_lun_in_cdb.add(nexus)
             if nexus in lu.announced_groups:  # some changes have no event, such as the expiry of a gateway's lease
                 announce_change(self, lu, nexus)
+            lu.path_checks.on_check(nexus, self.clock())
 
         # Only peek, because a unit attention stays pending if another status takes precedence. The unit attention of a
         # reset takes precedence over every other status (SAM-5 5.3.3).
@@ -552,6 +556,11 @@ class DeviceServer:
                 self.attachments.record_use(nexus, lu)  # the first use of an LU always gets a unit attention
             elif row is not None and row.writes and self._is_due_to_role(lu, nexus, error):
                 lu.write_results.rejected.add(nexus.initiator_name)
+            if error.sense_key == SenseKey.NOT_READY:
+                lu.path_checks.on_result(nexus, has_passed=False)
+            raise
+        except NotReady:
+            lu.path_checks.on_result(nexus, has_passed=False)
             raise
 
         return CommandContext(self, lu, task, cdb, row) if status is _GOOD else TaskOutcome(status)
@@ -754,6 +763,7 @@ class DeviceServer:
         lu.stale_nexuses.discard(nexus)
         lu.announced_groups.pop(nexus, None)
         lu.omits_lun_in_cdb.discard(nexus)
+        lu.path_checks.remove_nexus(nexus)
 
     async def nexus_lost(self, nexus: ITNexus, *, logged_out: bool = False) -> None:
         """Handle I_T nexus loss: abort its tasks, then clear its SCSI-2 reservations and other per-nexus state.

@@ -299,10 +299,10 @@ class SimulatedArray:
         if self._array is not None and self.process is not None and self._is_serving:
             _ = self.process.start(command(self._array))
 
-    async def wait_for_resyncs(self) -> None:
+    async def prepare_stop(self) -> None:
         """Run the wait with which SIGTERM begins."""
-        assert self._array is not None and self._array.peer is not None and self.process is not None
-        await self.process.start(self._array.peer.wait_for_resyncs(lambda progress: None))
+        assert self._array is not None and self.process is not None
+        await self.process.start(self._array.prepare_stop(lambda progress: None))
 
     async def stop(self) -> None:
         """Stop the array as SIGTERM does after that wait, and kill it if that takes too long."""

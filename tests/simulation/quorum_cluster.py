@@ -252,7 +252,7 @@ class QuorumCluster:
         # In a rolling reboot, the other array stops before this one has caught up.
         (other,) = (each for each in self._sites.arrays if each is not array)
         self._journal.fault("array stopped in turn", other.name)
-        await other.wait_for_resyncs()
+        await other.prepare_stop()
         await other.stop()
         await self._expect_service(f"the stop of {other.name} right after the start of {array.name}")
         other.start()

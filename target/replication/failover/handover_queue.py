@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Collection
 
 from target.replication.control.group import PairGroup
+from target.replication.control.host_hold import HostHold
 
 log = logging.getLogger("pairvol.array")
 
@@ -26,23 +27,24 @@ class HandoverQueue:
         self._consecutive_failures = 0
 
     async def run(self) -> None:
-        """End the tiebreaks of all groups, and hand over each that is in sync."""
-        # No group may win a tiebreak while it waits, because this array is about to exit.
-        await gather(*(each.tiebreak.stop() for each in self._waiting if each.tiebreak is not None))
+        """Hand over each group that is in sync."""
         await gather(*(self._work() for _ in range(min(len(self._waiting), MAX_CONCURRENT_HANDOVERS))))
 
-        if count := sum(map(_is_in_sync, self._waiting)):
+        if count := sum(map(is_in_sync, self._waiting)):
             log.warning("stop: the handovers keep failing, so %d groups will fail over by a tiebreak", count)
 
     async def _work(self) -> None:
         while self._waiting and self._consecutive_failures < MAX_CONSECUTIVE_FAILURES:
             group = self._waiting.popleft()
-            if _is_in_sync(group):
-                is_handed_over = await group.hand_over()
+            if is_in_sync(group):
+                # Without the hold, a host could reach the peer before that has committed, and so lose both paths.
+                async with HostHold([pair.unit for pair in group.pairs.values()], group.wait_for):
+                    is_handed_over = await group.hand_over()
                 self._consecutive_failures = 0 if is_handed_over else self._consecutive_failures + 1
 
 
-def _is_in_sync(group: PairGroup) -> bool:
+def is_in_sync(group: PairGroup) -> bool:
+    """Return True if ``group`` has automatic failover, and the peer has all its writes."""
     if group.tiebreak is None or group.tiebreak.is_abandoned:  # the peer may have missed a write
         return False
     return any(each.is_failover_mirror for each in group.replicas.members)
@@ -54,4 +56,4 @@ def _rank(group: PairGroup) -> tuple[bool, bool, bool]:
     The hosts of an active/passive group wait for its handover. Those of an active/active group already use the peer.
     """
     has_quorum_disk = any(each.identity.is_quorum for each in group.replicas.members)
-    return not _is_in_sync(group), group.is_active_active, not has_quorum_disk
+    return not is_in_sync(group), group.is_active_active, not has_quorum_disk

@@ -113,7 +113,7 @@ class PlannedStop:
             await self._sleep(_POLL_SECONDS)
 
     def _list_dependent(self) -> list[PairControl]:
-        return [each for each in self._controls.values() if _depends_on_this_array(each.replica)]
+        return [each for each in self._controls.values() if depends_on_this_array(each.replica)]
 
     def _find_obstacle(self, replicas: Sequence[Replica]) -> str:
         """Return the reason why ``replicas`` will not all be in sync by the deadline, or "" if they may be."""
@@ -141,7 +141,7 @@ def _group_for_handover(controls: Sequence[PairControl]) -> list[list[Replica]]:
     return list(groups.values())
 
 
-def _depends_on_this_array(replica: Replica) -> bool:
+def depends_on_this_array(replica: Replica) -> bool:
     """Return True for a pair with automatic failover that the peer could not serve if this array stopped now."""
     if not replica.has_auto_failover:
         return False
@@ -152,6 +152,12 @@ def _depends_on_this_array(replica: Replica) -> bool:
     if replica.state not in (PairState.COPY, PairState.PSUE):
         return False
     return replica.role is PairRole.P_VOL or is_copy_target(replica.record, PairRole.P_VOL)
+
+
+def awaits_peer_resync(replica: Replica) -> bool:
+    """Return True if a stop would wait for the pair, and only the peer can start its resync."""
+    is_led_by_peer = replica.role is PairRole.S_VOL and replica.state is PairState.PSUE
+    return is_led_by_peer and depends_on_this_array(replica) and not needs_operator(replica)
 
 
 def _describe_progress(replicas: Sequence[Replica]) -> str:

@@ -33,6 +33,7 @@ async def mode_sense(context: CommandContext) -> TaskOutcome:
     page_control = cdb[2] >> 6
     page_code = cdb[2] & 0x3F
     subpage = cdb[3]
+    lu.path_checks.on_scan(context.task.nexus, context.server.clock())
     if page_control == _SAVED:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.SAVING_PARAMETERS_NOT_SUPPORTED)
 

@@ -45,7 +45,13 @@ async def test_unit_ready(context: CommandContext) -> TaskOutcome:
     offline = context.lu.offline
     if offline is not None and offline.wait is not None:
         await offline.wait()  # as a READ would
-    await _check_usable(context.lu)
+
+    has_passed = False
+    try:
+        await _check_usable(context.lu)
+        has_passed = True
+    finally:
+        context.lu.path_checks.on_result(context.task.nexus, has_passed=has_passed)
     return TaskOutcome()
 
 

@@ -54,6 +54,9 @@ class FaultSetter(Protocol):
 class CommandServer(Protocol):
     """The part of the device server that command handlers may use."""
 
+    clock: Callable[[], float]
+    """Returns monotonic seconds."""
+
     def visible_units(self, nexus: ITNexus) -> Mapping[int, LogicalUnit]:
         """Return the logical units that the LUN mask of the nexus allows, by LUN."""
         ...

@@ -49,6 +49,7 @@ from target.scsi.unit.diagnostic_buffers import DiagnosticBuffers
 from target.scsi.unit.features import OWN_FEATURES, UnitFeatures
 from target.scsi.unit.io_statistics import ErrorCounters, IoStatistics
 from target.scsi.unit.limits import MAXIMUM_TRANSFER_BYTES, default_limits
+from target.scsi.unit.path_checks import PathChecks
 from target.scsi.unit.reservations import Aptpl, ConflictLog, ReservationStore
 from target.scsi.unit.task import ScsiTask
 from target.scsi.unit.task_set import TaskSet
@@ -485,6 +486,9 @@ class LogicalUnit:
 
         The LU appears absent to them, except for discovery.
         """
+        self.path_checks = PathChecks()
+        self.departing_nexuses: set[ITNexus] = set()
+        """The nexuses that get NOT READY, because this array is stopping and their hosts can use the peer."""
 
     @property
     def volume(self) -> Volume:

@@ -52,9 +52,8 @@ def connect_host(world: World, site: str, *, is_connected: bool) -> None:
 async def stop_service(world: World, site: str) -> float:
     """Stop an array as SIGTERM does, and return the seconds that it has waited for its peer."""
     machine = world.sites[site]
-    assert machine.array.peer is not None
     began = time.monotonic()
-    await machine.process.start(machine.array.peer.wait_for_resyncs(lambda progress: None))
+    await machine.process.start(machine.array.prepare_stop(lambda progress: None))
     seconds = time.monotonic() - began
     await machine.stop()
     return seconds

@@ -1,0 +1,184 @@
+"""The moves of hosts and groups before a planned stop closes the sessions, in virtual time."""
+
+import asyncio
+import time
+from collections.abc import Callable, Collection
+from functools import partial
+
+import pytest
+
+from storage_model.pair.timeouts import STOP_PATH_CHANGE_SECONDS
+from target.replication.replica import failover_state
+from tests.simulation.management.linux_host import CHECK_SECONDS, TEST_UNIT_READY, LinuxHost
+from tests.simulation.management.steps import GOOD_DATA, Scenario, fill, query
+from tests.simulation.management.world import ADDRESSES, World
+
+Simulate = Callable[[Scenario], None]
+ACTIVE = "--active-active"
+PASSIVE = "--active-passive --auto-failover"
+BOTH = ("berlin", "paris")
+RESERVE_6 = b"\x16" + bytes(5)
+
+
+async def add_volumes(world: World, mode: str, *names: str) -> None:
+    """Add volumes with their primaries at berlin."""
+    await world.must("pair swap db")
+    for name in names:
+        await world.must(f"volume add {name} 1M {mode}")
+        await world.must(f"pair wait {name} protected")
+
+
+async def start_host(
+    world: World, name: str, volumes: str, mapped: Collection[str] = (), sites: Collection[str] = BOTH
+) -> LinuxHost:
+    settings = await query(world, f"host add iqn.2026-11.org.example:{name} --volume {volumes}")
+    host = LinuxHost(world, settings, sites, mapped)
+    host.start()
+    await asyncio.sleep(0.5)
+    await host.scan()
+    await asyncio.sleep(2 * CHECK_SECONDS + 1)
+    return host
+
+
+def begin_stop(world: World, site: str) -> "asyncio.Task[None]":
+    machine = world.sites[site]
+    return machine.process.start(machine.array.prepare_stop(lambda progress: None))
+
+
+async def stop_service(world: World, site: str) -> float:
+    """Stop an array as SIGTERM does, and return the seconds for which it has kept its sessions."""
+    began = time.monotonic()
+    await begin_stop(world, site)
+    seconds = time.monotonic() - began
+
+    await world.sites[site].stop()
+    await asyncio.sleep(1)
+    return seconds
+
+
+def has_taken_over(world: World, site: str, volume: str) -> bool:
+    peer = world.sites[site].array.peer
+    assert peer is not None
+    return failover_state.is_standalone(peer.controls[volume].replica)
+
+
+async def restart_in_turn(mode: str, world: World) -> None:
+    await add_volumes(world, mode, "app")
+    host = await start_host(world, "host", "app", mapped=["app"])
+
+    assert await stop_service(world, "berlin") < 1
+    await asyncio.sleep(CHECK_SECONDS)
+    await world.sites["berlin"].start_and_wait()
+    await stop_service(world, "paris")
+
+    assert has_taken_over(world, "berlin", "app")
+    assert not host.stalled
+
+
+@pytest.mark.parametrize("mode", [ACTIVE, PASSIVE])
+def test_multipath_host_never_waits_while_the_arrays_restart_in_turn(simulate: Simulate, mode: str) -> None:
+    simulate(partial(restart_in_turn, mode))
+
+
+async def stop_under_mixed_hosts(mode: str, world: World) -> None:
+    await add_volumes(world, mode, "app", "plain", "single")
+    mixed = await start_host(world, "mixed", "app plain", mapped=["app"])
+    single = await start_host(world, "single", "single", sites=["berlin"])
+
+    # Neither rescans nor the polls of a disk monitor are path checks at both sites.
+    for _ in range(2):
+        await mixed.scan()
+        await asyncio.sleep(3)
+        await mixed.send("berlin", "plain", TEST_UNIT_READY)
+        await asyncio.sleep(3)
+    await stop_service(world, "berlin")
+
+    assert not mixed.errors and not single.errors
+    assert (mixed.stalled, single.stalled) == ({"plain"}, {"single"})
+
+
+@pytest.mark.parametrize("mode", [ACTIVE, PASSIVE])
+def test_only_paths_of_multipath_maps_get_not_ready(simulate: Simulate, mode: str) -> None:
+    simulate(partial(stop_under_mixed_hosts, mode))
+
+
+async def stop_under_reservation(world: World) -> None:
+    await add_volumes(world, ACTIVE, "app")
+    host = await start_host(world, "host", "app", mapped=["app"])
+    assert await host.send("berlin", "app", RESERVE_6)
+
+    await begin_stop(world, "berlin")
+    assert await host.send("berlin", "app", TEST_UNIT_READY)
+
+
+def test_holder_of_a_scsi_2_reservation_keeps_its_path(simulate: Simulate) -> None:
+    simulate(stop_under_reservation)
+
+
+async def stop_under_idle_host(world: World) -> None:
+    await add_volumes(world, ACTIVE, "app")
+    host = await start_host(world, "host", "app", mapped=["app"])
+    host.is_writing = False
+    await asyncio.sleep(0.5)
+
+    assert 1 < await stop_service(world, "berlin") < STOP_PATH_CHANGE_SECONDS + 1
+    host.is_writing = True
+    await asyncio.sleep(1)
+    assert not host.stalled
+
+
+def test_stop_waits_for_the_next_check_of_an_idle_host(simulate: Simulate) -> None:
+    simulate(stop_under_idle_host)
+
+
+async def stop_both_arrays(world: World) -> None:
+    await add_volumes(world, ACTIVE, "app")
+    await start_host(world, "host", "app", mapped=["app"])
+
+    began = time.monotonic()
+    await asyncio.gather(*(begin_stop(world, site) for site in BOTH))
+    assert time.monotonic() - began < 1
+    assert not any(has_taken_over(world, site, "app") for site in BOTH)
+
+
+def test_arrays_that_stop_together_send_no_host_to_each_other(simulate: Simulate) -> None:
+    simulate(stop_both_arrays)
+
+
+async def interrupt_wait_for_resync(mode: str, is_killed: bool, world: World) -> None:
+    """No witness is reachable, so paris serves a group only if berlin has handed it over."""
+    await add_volumes(world, mode, "app", "single", "bulk")
+    await start_host(world, "host", "app")
+    single = await start_host(world, "single", "single", sites=["berlin"])
+    for address in ADDRESSES.values():
+        world.network.block(address, world.etcd.machine.name)
+    await asyncio.sleep(30)
+
+    await world.must("pair throttle bulk 64K")
+    world.set_connected("berlin", "paris", is_connected=False)
+    await asyncio.sleep(10)
+    await fill(world, "bulk", GOOD_DATA)
+    world.set_connected("berlin", "paris", is_connected=True)
+    await world.must("pair wait app in-sync")
+    await world.must("pair wait single in-sync")
+
+    single.errors.clear()  # those of the link cut, which Linux would have retried
+    stopping = begin_stop(world, "berlin")
+    await asyncio.sleep(4)  # longer than paris waits before it retries a resync
+    assert not stopping.done()
+    assert not single.errors and not has_taken_over(world, "paris", "single")
+
+    if is_killed:
+        world.sites["berlin"].freeze(loses_power=False)()
+    else:
+        world.set_connected("berlin", "paris", is_connected=False)
+    await asyncio.sleep(10)
+    assert has_taken_over(world, "paris", "app")
+
+
+@pytest.mark.parametrize("is_killed", [True, False])
+@pytest.mark.parametrize("mode", [ACTIVE, PASSIVE])
+def test_wait_for_a_resync_keeps_only_the_groups_that_need_this_array(
+    simulate: Simulate, mode: str, is_killed: bool
+) -> None:
+    simulate(partial(interrupt_wait_for_resync, mode, is_killed))
