@@ -3,9 +3,9 @@
 Pacemaker's monitor action cannot do that, because it is delayed under load and suspended in maintenance mode.
 
 An array that is cut off holds each command for 20 s, and SG_IO cannot be interrupted. Each job therefore has a thread:
-the renewal, the check that the node can still write through the shim, the same for its other paths, the upkeep of the
-volumes, and a timer. The timer sends no command.
-It counts the time for which the node has neither renewed the disk nor been able to write.
+the renewal, the check that the node can still write through the shim, the same for its other paths, the selection of
+paths, the upkeep of the volumes, and a timer. The timer sends no command. It counts the time for which the node has
+neither renewed the disk nor been able to write.
 """
 
 import queue
@@ -15,10 +15,11 @@ from functools import partial
 
 from initiator_shim.resource_agent import journal, ownership
 from initiator_shim.resource_agent.ownership import RENEWAL_TIMEOUT_SECONDS, DiskError, DiskPath
+from initiator_shim.resource_agent.path_selection import PathSelection
 from initiator_shim.resource_agent.upkeep import Upkeep
 
 TICK_SECONDS = 1.0
-"""The interval of the renewal. The arrays give an owner 4 s to answer a challenge."""
+"""The interval of the renewal. It is well below ``QUORUM_DEFENCE_SECONDS``, in which an owner must defend."""
 UPKEEP_SECONDS = 2.0
 MIN_FAILED_CHECKS = 8
 """The failed checks that are needed to give up after ``RENEWAL_TIMEOUT_SECONDS``. Fewer mean that commands are held."""
@@ -40,6 +41,11 @@ class Defence:
         self._renewal_error: DiskError | None = None
         self._unconfirmed_seconds = 0.0
         self._failed_checks = dict.fromkeys(write_checks, 0)
+
+    @property
+    def has_disk(self) -> bool:
+        """True if the latest renewal has succeeded."""
+        return self._renewal_error is None
 
     def renew(self) -> None:
         """Repeat the RESERVE. A conflict is not a loss, because the shim also returns one if its array is late."""
@@ -95,9 +101,17 @@ def defend(quorum: DiskPath, upkeep: Upkeep) -> Exception:
     defence = Defence(quorum, write_checks)
     checking = [partial(defence.check_writes, check) for check in write_checks]
 
-    for job in (defence.renew, defence.tick, *checking):
-        threading.Thread(target=repeat, args=[job, TICK_SECONDS], daemon=True).start()
-    threading.Thread(target=repeat, args=[upkeep.run_once, UPKEEP_SECONDS], daemon=True).start()
+    paths = PathSelection(upkeep.list_acquired)
+
+    def renew() -> None:
+        defence.renew()
+        paths.on_renewal(has_succeeded=defence.has_disk)
+
+    intervals = dict.fromkeys([renew, defence.tick, *checking], TICK_SECONDS)
+    intervals[upkeep.run_once] = UPKEEP_SECONDS
+    intervals[paths.run_once] = 0.0  # it waits by itself
+    for job, interval_seconds in intervals.items():
+        threading.Thread(target=repeat, args=[job, interval_seconds], daemon=True).start()
 
     try:
         return errors.get()

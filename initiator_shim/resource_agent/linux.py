@@ -84,6 +84,11 @@ class LinuxDisk(NamedTuple):
         return (_find_sysfs(self.path) / "device/state").read_text().strip() == "running"
 
     @property
+    def identification_page(self) -> bytes:
+        """The kernel's copy of VPD page 83h, which is available even if the array does not answer."""
+        return (_find_sysfs(self.path) / "device/vpd_pg83").read_bytes()
+
+    @property
     def is_in_map(self) -> bool:
         return any(_find_sysfs(self.path).glob("holders/*"))
 
@@ -186,6 +191,14 @@ class MultipathMap(NamedTuple):
         if not disk.is_in_map:
             disk.grow_to(self.size_bytes)  # multipathd refuses a path that has missed a growth
             _run("multipathd", "add", "path", disk.path.name)
+
+    def set_usable(self, disk: LinuxDisk, *, is_usable: bool) -> None:
+        """Reinstate or fail a path until multipathd's next check. Commands in flight stay on their paths.
+
+        ``multipathd fail path`` is unsuitable, because it also ends the checks of the path.
+        """
+        verb = "reinstate_path" if is_usable else "fail_path"
+        _run("dmsetup", "message", _read_mapping_name(self.path), "0", verb, str(disk.path))
 
     def resize(self) -> None:
         _run("multipathd", "resize", "map", self._kernel_name)

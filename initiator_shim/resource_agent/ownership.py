@@ -29,11 +29,12 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple, Protocol
 
 from initiator_shim.resource_agent import journal
+from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
 
 RENEWAL_TIMEOUT_SECONDS = 15.0
 """The time without a renewal after which a node gives up. It covers a restart of the shim, and is not a lease."""
-CHALLENGE_SECONDS = (5.0, 1.0, 2.0, 2.0)
-"""The pause before each RESERVE that follows the reset. The first outlasts the owner's 4 s."""
+CHALLENGE_SECONDS = (QUORUM_DEFENCE_SECONDS + 1.0, 1.0, 2.0, 2.0)
+"""The pause before each RESERVE that follows the reset. The first outlasts the owner's time to defend the disk."""
 
 _RESERVE_6 = bytes((0x16, 0, 0, 0, 0, 0))
 _RELEASE_6 = bytes((0x17, 0, 0, 0, 0, 0))
@@ -118,37 +119,47 @@ def _reserve_or_challenge(quorum: DiskPath) -> None:
 
 
 def _check_primaries(quorum: DiskPath, volumes: Sequence[DataVolume]) -> None:
-    if not _is_at_primary(quorum):
+    if not is_at_primary(quorum):
         raise DiskError(
             "lun is not a quorum disk: its RESERVE has left the primary at the other site; see pairvol status"
         )
     for volume in volumes:
-        if not _is_at_primary(volume.shim_path):
+        if not is_at_primary(volume.shim_path):
             raise DiskError(f"the primary of {volume.name} is at the other site; see pairvol health")
 
 
-def _is_at_primary(path: DiskPath) -> bool:
+def is_at_primary(path: DiskPath) -> bool:
     """Return True if the path's target port group is active/optimized (SPC-4 6.37). Raises DiskError."""
-    own_group = _read_port_group(path)
+    own_group = find_port_group(path.execute(_INQUIRY_DEVICE_IDENTIFICATION, data_in_length=_REPORT_BYTES))
+    if own_group is None:
+        raise DiskError("a disk at the shim's address reports no target port group; check the parameter shim")
+    return read_port_groups(path).get(own_group) == _ACTIVE_OPTIMIZED
+
+
+def read_port_groups(path: DiskPath) -> dict[int, int]:
+    """Return the ALUA state of each target port group, by number. An array omits those of a disconnected peer.
+
+    Raises DiskError.
+    """
     report = path.execute(_REPORT_TARGET_PORT_GROUPS, data_in_length=_REPORT_BYTES)
     descriptors = report[4 : 4 + int.from_bytes(report[:4])]
+
+    states = {}
     while len(descriptors) >= 8:
         state, group, port_count = struct.unpack_from(">BxH3xB", descriptors)
-        if group == own_group:
-            return bool(state & 0x0F == _ACTIVE_OPTIMIZED)
+        states[group] = state & 0x0F
         descriptors = descriptors[8 + 4 * port_count :]
-    return False
+    return states
 
 
-def _read_port_group(path: DiskPath) -> int:
-    """Return the number of the path's target port group, from VPD page 83h (SPC-4 7.8.6.8). Raises DiskError."""
-    page = path.execute(_INQUIRY_DEVICE_IDENTIFICATION, data_in_length=_REPORT_BYTES)
+def find_port_group(page: bytes) -> int | None:
+    """Return the number of the target port group in VPD page 83h (SPC-4 7.8.6.8), or None if it has none."""
     descriptors = page[4 : 4 + int.from_bytes(page[2:4])]
     while len(descriptors) >= 8:
         if descriptors[1] & 0x3F == _TARGET_PORT_GROUP_DESIGNATOR:
             return int.from_bytes(descriptors[6:8])
         descriptors = descriptors[4 + descriptors[3] :]
-    raise DiskError("a disk at the shim's address reports no target port group; check the parameter shim")
+    return None
 
 
 def renew(quorum: DiskPath) -> None:
@@ -163,7 +174,7 @@ def has_key_at_primary(name: str, paths: Iterable[DiskPath], key: int) -> bool:
     """
     for path in paths:
         try:
-            if _is_at_primary(path):
+            if is_at_primary(path):
                 _reserve_out(path, _RESERVE, key, 0)  # changes nothing, but is refused unless this path has the key
                 return True
         except DiskReserved:

@@ -34,7 +34,7 @@ class Upkeep:
 
         Raises NotOwner. Thread-safe.
         """
-        volumes = self._list_acquired()
+        volumes = self.list_acquired()
         for volume in volumes:
             with self._noting_loss(volume):
                 if not volume.has_key_at_primary(through_shim=through_shim):
@@ -52,7 +52,7 @@ class Upkeep:
             self._update_volumes()
 
         # The keys come first, because a fenced node must register nothing.
-        for volume in self._list_acquired():
+        for volume in self.list_acquired():
             with self._reporting(f"{volume.name}: cannot check the keys"), self._noting_loss(volume):
                 volume.remove_unregistered_paths()
                 volume.fence_others()
@@ -89,7 +89,8 @@ class Upkeep:
         self._initial_maps &= present_maps  # Linux keeps a map even if another volume gets its LUN
         self._volumes = volumes
 
-    def _list_acquired(self) -> list[Volume]:
+    def list_acquired(self) -> list[Volume]:
+        """Return the volumes on which this node has its key. Thread-safe."""
         maps = set(self._state.read().maps) - self._lost_maps
         return [volume for volume in self._volumes.values() if volume.map in maps and volume.map.exists]
 
@@ -99,7 +100,7 @@ class Upkeep:
         try:
             yield
         except NotOwner:
-            is_last = all(each.map == volume.map for each in self._list_acquired())
+            is_last = all(each.map == volume.map for each in self.list_acquired())
             if volume.map in self._initial_maps or is_last:
                 raise
             self._lost_maps.add(volume.map)

@@ -25,18 +25,15 @@ class Volume:
         self._state = state
 
     def find_paths(self) -> DataVolume:
-        """Return the paths in the map. The one through the shim shares its session with the quorum disk."""
-        disks = [disk for disk in self.map.list_disks() if disk.is_in_map]
-        for disk in disks:
-            if disk.session == self._quorum.session:
-                return DataVolume(self.name, disk, [other for other in disks if other != disk])
-        raise DiskError(f"{self.name} has no multipath map with a path through the shim; see multipath -ll")
+        """Return the paths in the map."""
+        return DataVolume(self.name, self._find_shim_path(), self._list_other_paths())
 
     def acquire(self, *, is_joining: bool = False) -> None:
         """Fence all other nodes. Nothing can mount the volume meanwhile, so no earlier write gains access."""
         fence = ownership.acquire_joining if is_joining else ownership.acquire
         with self.map.hold_unused():
-            registered = fence(self._quorum, self.find_paths(), self._state.read().key)
+            paths = self.find_paths()._replace(other_paths=self._omit_lost_site(self._list_other_paths()))
+            registered = fence(self._quorum, paths, self._state.read().key)
             self._state.save_map(self.map)
             for disk in self.map.list_disks():
                 if disk in registered:
@@ -58,6 +55,21 @@ class Volume:
             return False
         return ownership.has_key_at_primary(self.name, online, state.key)
 
+    def select_shim_path(self) -> None:
+        """Let the map use the path through the shim, which leads to the primary."""
+        shim_path = self._find_shim_path()
+        if shim_path.is_online:
+            self.map.set_usable(shim_path, is_usable=True)
+
+    def select_other_path(self) -> None:
+        """If another registered path leads to the primary, let the map use that in place of the shim's."""
+        registered = self._state.read().registered_nexuses
+        for disk in self._list_other_paths():
+            if disk.nexus in registered and disk.is_online and ownership.is_at_primary(disk):
+                self.map.set_usable(disk, is_usable=True)
+                self.map.set_usable(self._find_shim_path(), is_usable=False)
+                return
+
     def remove_holders(self) -> None:
         """Remove the idle mappings on the volume, which are stale if the previous owner has changed the layout."""
         for name in self.map.remove_holders():
@@ -71,10 +83,8 @@ class Volume:
 
     def register_returning_paths(self) -> None:
         """Register the paths that are online again, and add them to the map."""
-        for disk in self._list_unregistered():
-            if not disk.is_online:
-                continue
-
+        online = [disk for disk in self._list_unregistered() if disk.is_online]
+        for disk in self._omit_lost_site(online):
             with linux.hold_exclusively(disk.path):  # not even a reconfigured multipathd can use the path meanwhile
                 ownership.register_returning_path(self._quorum, self.find_paths(), disk, self._state.read().key)
             self.map.add_path(disk)
@@ -85,7 +95,7 @@ class Volume:
 
     def follow_growth(self) -> None:
         """Give the map and its paths the current size of the volume."""
-        capacity = self.find_paths().shim_path.execute(_READ_CAPACITY_16, data_in_length=_CAPACITY.size)
+        capacity = self._find_shim_path().execute(_READ_CAPACITY_16, data_in_length=_CAPACITY.size)
         last_block, block_bytes = _CAPACITY.unpack(capacity)
         size_bytes = (last_block + 1) * block_bytes
         old_bytes = self.map.size_bytes
@@ -100,8 +110,28 @@ class Volume:
             raise DiskError(f"multipathd has not resized the map of {self.name}; see journalctl -u multipathd")
         journal.info(f"{self.name}: size {old_bytes} -> {size_bytes} bytes")
 
+    def _find_shim_path(self) -> LinuxDisk:
+        """Return the path in the map that shares its session with the quorum disk."""
+        for disk in self.map.list_disks():
+            if disk.is_in_map and disk.session == self._quorum.session:
+                return disk
+        raise DiskError(f"{self.name} has no multipath map with a path through the shim; see multipath -ll")
+
+    def _list_other_paths(self) -> list[LinuxDisk]:
+        return [disk for disk in self.map.list_disks() if disk.is_in_map and disk.session != self._quorum.session]
+
+    def _omit_lost_site(self, disks: list[LinuxDisk]) -> list[LinuxDisk]:
+        """Return those ``disks`` that lead to this site's array, or to a peer that is connected to it.
+
+        A command to a site that has gone silent would wait for up to 15 s, until open-iscsi gives up the session.
+        """
+        if not disks:
+            return []
+        groups = ownership.read_port_groups(self._find_shim_path())
+        return [disk for disk in disks if ownership.find_port_group(disk.identification_page) in groups]
+
     def _list_unregistered(self) -> list[LinuxDisk]:
         """Return the paths that lack the key, except that through the shim, which is registered only once."""
         registered = self._state.read().registered_nexuses
-        shim_path = self.find_paths().shim_path
+        shim_path = self._find_shim_path()
         return [disk for disk in self.map.list_disks() if disk != shim_path and disk.nexus not in registered]

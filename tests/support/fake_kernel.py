@@ -24,6 +24,7 @@ AGENT = "initiator_shim.resource_agent"
 CHALLENGE = f"{AGENT}.challenge"
 WAIT_SECONDS = 45.0
 _WRITE_10 = "2a 00 00 00 00 00 00 00 01 00"
+_INQUIRY_83H = bytes.fromhex("12 01 83 0400 00")
 _READ_CAPACITY_10 = b"\x25" + bytes(9)
 
 
@@ -55,6 +56,7 @@ class FakeKernel:
         self.parameters = "group=quorum"
         self.offline: set[LinuxDisk] = set()
         self.in_map: set[LinuxDisk] = set()
+        self.failed_paths: set[LinuxDisk] = set()
         self.holders: dict[Path, list[Path]] = {}
         self.mounted: set[Path] = set()
         self.opened: set[Path] = set()
@@ -72,6 +74,7 @@ class FakeKernel:
         self._other_site = other_site
         self._cleanup = cleanup
         self._sessions: dict[LinuxDisk, Device] = {}
+        self._pages: dict[LinuxDisk, bytes] = {}
         self._luns: dict[int, LinuxDisk] = {}
 
     def attach(self, lun: int, *, has_map: bool = True) -> None:
@@ -81,6 +84,7 @@ class FakeKernel:
             url = f"iscsi://127.0.0.1:{portal.port}/{portal.iqn}/{lun}"
             session = Device(url, self._host.iqn, chap=account, retry_unit_attention=True)
             self._sessions[disk] = self._cleanup.enter_context(session)
+            self._pages[disk] = self.execute(disk, _INQUIRY_83H, data_in_length=1024)
             if has_map:
                 self._rescan(disk)
                 self.sizes[devices.map] = self.sizes[disk.path]
@@ -143,6 +147,9 @@ class FakeKernel:
     def is_online(self, disk: LinuxDisk) -> bool:
         return disk not in self.offline
 
+    def identification_page(self, disk: LinuxDisk) -> bytes:
+        return self._pages[disk]
+
     def is_in_map(self, disk: LinuxDisk) -> bool:
         return disk in self.in_map
 
@@ -201,6 +208,10 @@ class FakeKernel:
                 self.queueing.discard(mapping)
             case "multipathd", "getprkey":
                 return self.reservation_key
+            case "dmsetup", "message" if "fail_path" in command:
+                self.failed_paths.add(LinuxDisk(Path(command[-1])))
+            case "dmsetup", "message" if "reinstate_path" in command:
+                self.failed_paths.discard(LinuxDisk(Path(command[-1])))
             case "dmsetup", "info":
                 return str(open_count)
             case "dmsetup", "remove" if open_count and "--deferred" in command:

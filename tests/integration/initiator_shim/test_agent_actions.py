@@ -229,6 +229,33 @@ async def test_owner_outlives_its_array_until_it_is_fenced(
     assert node.is_fenced(DATA.far)
 
 
+async def test_start_sends_no_command_to_a_lost_site(lab: QuorumSites, node: FakeKernel) -> None:
+    await lab.sites.paris.stop()
+    used = set()
+    node.before_command = lambda disk, cdb: used.add(disk)
+
+    assert await node.run("start") == OK
+    assert node.in_map == {DATA.near}
+    assert DATA.far not in used
+
+
+@pytest.mark.slow
+async def test_map_follows_the_primary_without_multipathd(lab: QuorumSites, node: FakeKernel) -> None:
+    assert await node.run("start") == OK
+    node.offline = {QUORUM}
+    await node.until_logged("cannot renew")
+    assert not node.failed_paths  # the shim's path still leads to the primary
+
+    node.offline = set()
+    for _ in range(2):  # multipathd fails the path again on an old result
+        node.failed_paths.add(DATA.near)
+        await wait_until(lambda: not node.failed_paths, within=WAIT_SECONDS, what="the shim's path")
+
+    node.failed_paths.add(DATA.far)
+    await lab.sites.berlin.stop()
+    await wait_until(lambda: node.failed_paths == {DATA.near}, within=WAIT_SECONDS, what="the other site's path")
+
+
 @pytest.mark.slow
 async def test_owner_whose_commands_are_held_gives_up_both_resources(node: FakeKernel) -> None:
     assert await node.run("start", CHALLENGE) == OK
