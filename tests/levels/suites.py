@@ -37,7 +37,7 @@ class Suite(StrEnum):
 
 _CLUSTER = "tests/system/clusters/test_pacemaker_quorum.py::TestWithWitness"
 PREFIXES = {
-    Suite.FAILOVER: (f"{_CLUSTER}::test_loss_of_the_owners_site",),
+    Suite.FAILOVER: (f"{_CLUSTER}::test_loss_of_the_owners_site", f"{_CLUSTER}::test_planned_stop"),
     Suite.FAULTS: (
         f"{_CLUSTER}::test_return_of_the_heartbeat",
         f"{_CLUSTER}::test_basic_fault",

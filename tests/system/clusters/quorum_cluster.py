@@ -23,6 +23,8 @@ from tests.system.linux.guide_machines import Command, list_commands
 RECOVERY_SECONDS = 300.0
 LONG_FAULT_SECONDS = 40
 """Longer than a held command (20 s) and the agent's timeout for a renewal (15 s) together."""
+CLOSED_PATH_SECONDS = 5
+"""The time for which Linux waits for a session that has closed."""
 POLL_SECONDS = 3.0
 """Interval between the polls that run a command in a guest."""
 _NODE_PACKAGES = (

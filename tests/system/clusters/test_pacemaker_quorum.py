@@ -1,6 +1,7 @@
 """Faults under the cluster of ``target/docs/pacemaker.md``.
 
-CI loses the owner's site, the release check adds the basic faults, and ``scripts/verify pacemaker`` runs all tests.
+CI loses the owner's site, and restarts the owner's array. The release check adds the basic faults, and
+``scripts/verify pacemaker`` runs all tests.
 
 The tests of a class share one cluster, and each ends when both nodes are members again and the sites are healthy. No
 test runs a command to repair Pacemaker.
@@ -19,6 +20,7 @@ import pytest_asyncio
 from initiator_shim.resource_agent.ownership import RENEWAL_TIMEOUT_SECONDS
 from target.testing.harness.waiting import wait_until
 from tests.support.health_waits import wait_for_output
+from tests.system.clusters.drbd_cluster import running_drbd_cluster
 from tests.system.clusters.lvm_cluster import LvmCluster, do_ordinary_work
 from tests.system.clusters.pcs_cluster import (
     PcsCluster,
@@ -27,6 +29,7 @@ from tests.system.clusters.pcs_cluster import (
     switch_off_on_request,
 )
 from tests.system.clusters.quorum_cluster import (
+    CLOSED_PATH_SECONDS,
     LONG_FAULT_SECONDS,
     RECOVERY_SECONDS,
     EmptySites,
@@ -145,6 +148,25 @@ def cut_heartbeat_for(seconds: int) -> Fault:
     return fault
 
 
+async def degrade_heartbeat(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    """Delay the packets between the nodes by 10 ms in each direction, and lose 1 % of them, for ten minutes."""
+    start = len(owner.journal)
+    async with undisturbed(cluster, owner, seconds=0):
+        for node, other in ((owner, standby), (standby, owner)):
+            await node.run(f"""
+                tc qdisc add dev vec0 root handle 1: prio bands 4
+                tc qdisc add dev vec0 parent 1:4 netem delay 10ms loss 1%
+                tc filter add dev vec0 parent 1: protocol ip u32 match ip dst {other.address} flowid 1:4
+            """)
+        for _ in range(10):
+            await cluster.until_writing(owner, seconds=60)
+
+        for node in cluster.nodes:
+            assert re.search(r"netem.*\n.*dropped [1-9]", await node.run("tc -s qdisc show dev vec0"))
+            await node.run("tc qdisc delete dev vec0 root")
+    assert "A new membership" not in owner.journal[start:]
+
+
 async def kill_owner(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
     await owner.kill()
     await cluster.until_writing(standby)
@@ -239,6 +261,11 @@ async def expect_failover(cluster: QuorumCluster, survivor: Node) -> None:
 
 async def stop_owners_array(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
     async with undisturbed(cluster, owner):
+        await cluster.sites.stop_array(owner.site)
+
+
+async def restart_owners_array(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    async with undisturbed(cluster, owner, seconds=CLOSED_PATH_SECONDS):
         await cluster.sites.stop_array(owner.site)
 
 
@@ -411,6 +438,13 @@ class TestWithWitness:
         assert disruption.outage_seconds
         assert disruption.restarts == 1
 
+    async def test_planned_stop_of_the_owners_array_restarts_nothing(
+        self, cluster: QuorumCluster, record_property: Report
+    ) -> None:
+        disruption = await check_fault(cluster, restart_owners_array, record_property)
+        assert disruption.restarts == 0
+        assert max(disruption.outage_seconds, default=0) < CLOSED_PATH_SECONDS
+
     async def test_return_of_the_heartbeat_is_planned_safely(self, cluster: QuorumCluster) -> None:
         await check_plans(cluster)
 
@@ -428,6 +462,7 @@ class TestWithWitness:
         [
             *FURTHER_FAULTS,
             cut_heartbeat,
+            degrade_heartbeat,
             maintain_owners_array,
             maintain_standbys_array,
             lose_witness,
@@ -736,6 +771,45 @@ async def test_rolling_upgrade_moves_the_service_once(
     async with empty_machines(tmp_path_factory.mktemp("old")) as sites:
         cluster = await set_up_cluster(sites, PreviousCluster)
         assert (await check_fault(cluster, upgrade_in_turn, record_property)).restarts == 1
+
+
+async def measure_outage(cluster: QuorumCluster, fault: Fault) -> Disruption:
+    """Run a fault and its repair, with only those checks that apply to DRBD too."""
+    owner, standby = await cluster.until_whole()
+    began = time.time()
+    await fault(cluster, owner, standby)
+    owner, _ = await cluster.until_whole()
+
+    await assert_no_record_is_lost(cluster, owner)
+    return cluster.measure_since(began)
+
+
+async def lose_and_repair_site(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    await cut_power(cluster, owner)
+    await cluster.until_writing(standby)
+    await cluster.repair()
+
+
+async def move_resource_group(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    await standby.run(f"crm_resource --move --resource shop --node {standby.name}")
+    await cluster.until_writing(standby)
+    await standby.run("crm_resource --clear --resource shop")
+
+
+@pytest.mark.usefixtures("require_root")
+async def test_outages_beside_drbd(tmp_path_factory: pytest.TempPathFactory, record_property: Report) -> None:
+    """Print the table of outages. DRBD has no array that could fail without its node."""
+    failovers = [lose_and_repair_site, kill_owner, move_resource_group]
+    async with running_drbd_cluster(tmp_path_factory.mktemp("drbd")) as drbd:
+        with_drbd = {fault: await measure_outage(drbd, fault) for fault in failovers}
+
+    record_property("outages", "fault | pairvol | DRBD, without fencing")
+    async with nodes_with_storage(tmp_path_factory.mktemp("pcmk"), EmptySites, node_files()) as cluster:
+        await cluster.set_up_cluster()
+        for fault in (*failovers, restart_owners_array, kill_owners_array):
+            disruption = await measure_outage(cluster, fault)
+            record_property("outages", f"{fault.__name__} | {disruption} | {with_drbd.get(fault, '-')}")
+            assert disruption.restarts == (fault in failovers)
 
 
 class TestMutant:
