@@ -19,9 +19,9 @@ async def test_protected_idle_group_has_no_timer(monkeypatch: pytest.MonkeyPatch
         await array.sleep(seconds)
         sleeping.remove(task)
 
-    def enable(group, witness, heartbeat, _, *arguments, **options):
+    def enable(group, local_array, witness, claims, _):
         group.auto_resync._sleep = sleep
-        return enable_failover(group, witness, heartbeat, sleep, *arguments, **options)
+        return enable_failover(group, local_array, witness, claims, sleep)
 
     monkeypatch.setattr(array, "enable_failover", enable)
     async with active_active_pair() as pair:

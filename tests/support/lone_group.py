@@ -1,0 +1,27 @@
+"""The array around a group whose failover tasks run without a ``FailoverMonitor``."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from target.replication.link.heartbeat import Heartbeat
+from target.replication.replica.replica import Replica
+
+
+@dataclass
+class LoneGroupArray:
+    """A ``MonitoredArray`` without other groups, pings of hosts or ticks of the disk watchdogs."""
+
+    heartbeat: Heartbeat
+    can_save: Callable[[], bool]
+
+    def find_quorum_site(self) -> str:
+        return ""
+
+    def lacks_hosts(self) -> bool:
+        return False
+
+    def count_pairs(self) -> int:
+        return 1
+
+    def watch_disk(self, replica: Replica) -> None:
+        pass
