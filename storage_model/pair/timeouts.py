@@ -177,12 +177,12 @@ P_VOL_HEAD_START_SECONDS: Final = 0.9
 """Additional time that the S-VOL's array waits before the tiebreak, so that the P-VOL's array wins if both are up.
 If an active/active quorum disk has an owner, the owner's array gets this head start."""
 NO_HOST_DELAY_SECONDS: Final = 2.0
-"""Additional time that an array waits before the tiebreak at the witness if none of its hosts answers a ping, and the
-peer has last reported a host. The array that the hosts reach then wins."""
+"""Additional time that an array waits before the tiebreak at the witness if the group's hosts do not answer its ping,
+and the peer has last reported a host. The array that those hosts reach then wins."""
 RESTART_LINK_DELAY_SECONDS: Final = LINK_FLAP_SECONDS + P_VOL_HEAD_START_SECONDS
 """Time for which an array keeps the link down after a crash if it has a P-VOL whose arbiter is the witness, so that the
 peer takes over. Otherwise an array that crashes repeatedly could keep the P-VOL and leave the peer's replica stale.
-A peer that no host reaches does not take over in this time."""
+A peer that the group's hosts do not reach does not take over in this time."""
 TIEBREAK_RETRY_SECONDS: Final = 0.1
 """Interval between attempts to finish the tiebreak, at the witness or with the reconnected peer."""
 IDLE_FLUSH_SECONDS: Final = 1.0

@@ -179,6 +179,11 @@ class DeviceServer:
         """Return True if every logical unit is write-protected for this nexus."""
         return nexus in self._masks and self._masks[nexus].read_only
 
+    def has_write_access(self, nexus: ITNexus, unit: LogicalUnit) -> bool:
+        """Return True if the nexus is logged in, is not stale at ``unit``, and has a LUN mask that allows writes."""
+        is_admitted = nexus in self._nexuses and nexus not in unit.stale_nexuses
+        return is_admitted and unit.lun in self.visible_units(nexus) and not self.is_read_only(nexus)
+
     def permits(self, nexus: ITNexus, privilege: Privilege) -> bool:
         return self._masks.get(nexus, NO_RULES).permits(privilege)
 

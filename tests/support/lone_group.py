@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from target.replication.control.group import PairGroup
 from target.replication.link.heartbeat import Heartbeat
 from target.replication.replica.replica import Replica
 
@@ -17,7 +18,7 @@ class LoneGroupArray:
     def find_quorum_site(self) -> str:
         return ""
 
-    def lacks_hosts(self) -> bool:
+    def lacks_hosts(self, group: PairGroup) -> bool:
         return False
 
     def count_pairs(self) -> int:

@@ -105,6 +105,8 @@ class PairAssembly:
             is_busy=lambda: unit.operation is not None or unit.is_restoring or is_busy(replica),
             has_peer_paths=self._has_peer_paths,
             list_hosts=lambda: server.attachments.list_users(unit),
+            list_attached_hosts=lambda: server.attachments.list_hosts(unit.lun),
+            has_write_access=lambda nexus: server.has_write_access(nexus, unit),
             ping_host=server.ping_nexus,
             list_attachments=lambda: server.attachments.list_for_peer(unit),
             on_peer_attachments=lambda wwids: server.set_peer_attachments(unit, wwids),

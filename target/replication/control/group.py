@@ -54,6 +54,11 @@ class GroupTiebreak(Tiebreaker, Protocol):
         """The registers that this array needs for a takeover; none if it should leave the group to the peer."""
         ...
 
+    @property
+    def lacks_hosts(self) -> bool:
+        """True while the group's hosts seem to reach only the peer, which then gets the head start."""
+        ...
+
     def on_connected(self) -> None:
         """Clear the last tiebreak's status message, because the arrays have completed a handshake."""
         ...

@@ -2,11 +2,12 @@
 
 An array that has lost its storage network can still reach the witness. If it won the tiebreak, it would fence the only
 array that could serve the hosts. Each heartbeat therefore reports whether its sender has a host. After a link loss, an
-array whose peer has reported one pings its own hosts, and delays its claim until one of them answers, by at most
+array whose peer has reported one pings its own hosts. It delays the claim of each group that lacks hosts, by at most
 ``NO_HOST_DELAY_SECONDS``.
 
-The answer applies to the whole array, because one claim covers many groups. Only a delay depends on it, so a wrong
-answer cannot cause two winners.
+The hosts of a group are those that are attached to one of its volumes at either array, which the arrays report to each
+other (``target.scsi.unit.attachments``). One answer counts for all groups of its host, so they are claimed together.
+Only a delay depends on the answers, so a wrong one cannot cause two winners.
 """
 
 import logging
@@ -17,6 +18,7 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.states import Arbiter
 from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS, NO_HOST_DELAY_SECONDS
 from target.replication.control.control import PairControl
+from target.replication.control.group import PairGroup
 from target.replication.replica.replica import Replica
 from target.replication.replica.throttle import Sleep
 
@@ -30,7 +32,8 @@ class HostReach:
         self._controls = controls
         self._sleep = sleep
         self._has_peer_hosts = False
-        self._has_answer = False
+        self._answered: dict[str, ITNexus] = {}
+        """A nexus of each host that has answered since the link went down, by initiator name."""
         self._is_stopped = False
         self._pings: Task[None] | None = None
 
@@ -39,9 +42,29 @@ class HostReach:
         """True if a host is logged in at this array."""
         return any(replica.hooks.list_hosts() for replica in self._list_replicas())
 
-    def lacks_hosts(self) -> bool:
-        """Return True if the peer had a host, and no host of this array has answered since the link went down."""
-        return self._has_peer_hosts and not self._has_answer
+    def lacks_hosts(self, group: PairGroup) -> bool:
+        """Return True if the hosts of ``group`` may be served better by the peer. The first case that applies decides:
+
+        - The peer had no host at all: False.
+        - No host at all has answered: True, even for a group without hosts, because this array seems to be cut off.
+        - A host of the group has answered, and may write to it: False.
+        - Otherwise True if a host of the group has not answered. A read-only host therefore cannot keep the group from
+          a writer that reaches only the peer, and a group without hosts is not delayed.
+        """
+        if not self._has_peer_hosts:
+            return False
+        if not self._answered:
+            return True
+
+        has_silent_host = False
+        for replica in group.replicas.values():
+            for host in replica.hooks.list_attached_hosts():
+                nexus = self._answered.get(host)
+                if nexus is None:
+                    has_silent_host = True
+                elif replica.hooks.has_write_access(nexus):
+                    return False
+        return has_silent_host
 
     def on_peer_report(self, *, has_hosts: bool) -> None:
         self._has_peer_hosts = has_hosts
@@ -49,7 +72,7 @@ class HostReach:
     def on_link_down(self) -> None:
         """Start pinging the hosts, if their answer can matter."""
         self._cancel_pings()
-        self._has_answer = False
+        self._answered.clear()
         if self._has_peer_hosts and not self._is_stopped:
             self._pings = create_task(self._ping_hosts())
 
@@ -70,17 +93,24 @@ class HostReach:
         """Ping all hosts, in several rounds, because a host may log in only after its other path has failed."""
         async with TaskGroup() as pings:
             for _ in range(round(NO_HOST_DELAY_SECONDS / HEARTBEAT_INTERVAL_SECONDS)):
-                hosts = {host: replica for replica in self._list_replicas() for host in replica.hooks.list_hosts()}
-                for host, replica in hosts.items():
-                    pings.create_task(self._ping(replica, host))
-
+                nexuses = {nexus: replica for replica in self._list_replicas() for nexus in replica.hooks.list_hosts()}
+                for nexus, replica in nexuses.items():
+                    if nexus.initiator_name not in self._answered:
+                        pings.create_task(self._ping(replica, nexus))
                 await self._sleep(HEARTBEAT_INTERVAL_SECONDS)
-                if self._has_answer:
-                    return
 
-            if waiting := next((each for each in self._list_replicas() if not each.link.is_up), None):
-                log.warning("tiebreak: no host answers this array; %s gets the head start", waiting.sites.peer)
+            self._log_delayed_groups()
 
-    async def _ping(self, replica: Replica, host: ITNexus) -> None:
-        if await replica.hooks.ping_host(host):
-            self._has_answer = True
+    async def _ping(self, replica: Replica, nexus: ITNexus) -> None:
+        if await replica.hooks.ping_host(nexus):
+            self._answered[nexus.initiator_name] = nexus
+
+    def _log_delayed_groups(self) -> None:
+        disconnected = (each.identity.name for each in self._list_replicas() if not each.link.is_up)
+        for group in dict.fromkeys(self._controls[name].group for name in disconnected):
+            if self.lacks_hosts(group):
+                log.warning(
+                    "pair %s: tiebreak: no host that writes to it answers this array; %s gets the head start",
+                    ", ".join(group.replicas),
+                    group.replicas.sites.peer,
+                )

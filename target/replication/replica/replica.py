@@ -94,6 +94,10 @@ class ReplicaHooks:
     """Returns True if hosts may have paths to the peer that ALUA can distinguish from those to this array."""
     list_hosts: Callable[[], Collection[ITNexus]] = tuple
     """Returns the logged-in nexuses that have used or identified the volume."""
+    list_attached_hosts: Callable[[], Collection[str]] = tuple
+    """Returns the names of the hosts that have used or identified the volume at either array, and not logged out."""
+    has_write_access: Callable[[ITNexus], bool] = lambda nexus: False
+    """Returns True if the nexus is logged in, and may write to the volume whenever this array serves it."""
     ping_host: Callable[[ITNexus], Awaitable[bool]] = _ping_nobody
     """Returns True if the initiator of the nexus replies to a ping."""
     list_attachments: Callable[[], dict[str, str]] = dict

@@ -22,6 +22,7 @@ from tests.simulation.management.writer import Writer
 
 Simulate = Callable[[Scenario], None]
 HOST = "iqn.2026-11.org.example:app"
+NEIGHBOUR = "iqn.2026-11.org.example:neighbour"
 PASSIVE = "--active-passive --auto-failover"
 MODES = ["--active-active", PASSIVE]
 
@@ -40,10 +41,10 @@ async def start_host(world: World, options: str = "") -> Writer:
     return writer
 
 
-def connect_host(world: World, site: str, *, is_connected: bool) -> None:
+def connect_host(world: World, site: str, *, is_connected: bool, machine: str = "host") -> None:
     change = world.network.unblock if is_connected else world.network.block
-    change("host", ADDRESSES[site])
-    change(ADDRESSES[site], "host")
+    change(machine, ADDRESSES[site])
+    change(ADDRESSES[site], machine)
 
 
 # Planned stops
@@ -214,14 +215,14 @@ def test_stop_leaves_the_groups_to_the_tiebreak_if_handovers_keep_failing(simula
 # The head start at the witness
 
 
-async def wait_for_winner(world: World) -> tuple[str, float]:
+async def wait_for_winner(world: World, volume: str = "app") -> tuple[str, float]:
     """Return the site that continues alone with the volume, and the seconds until it does."""
     began = time.monotonic()
     while time.monotonic() - began < 30:
         await asyncio.sleep(0.05)
         for site in world.sites.values():
             assert site.array.peer is not None
-            if site.is_running and failover_state.is_standalone(site.array.peer.controls["app"].replica):
+            if site.is_running and failover_state.is_standalone(site.array.peer.controls[volume].replica):
                 return site.name, time.monotonic() - began
     raise AssertionError("no site continues")
 
@@ -265,6 +266,112 @@ async def kill_primary(has_host: bool, world: World) -> None:
 @pytest.mark.parametrize("has_host", [True, False])
 def test_failover_with_a_responding_host_or_without_hosts_is_not_delayed(simulate: Simulate, has_host: bool) -> None:
     simulate(partial(kill_primary, has_host))
+
+
+async def add_volumes(world: World, mode: str, *names: str) -> None:
+    """Add ``app`` and the volumes ``names``, each in its own group and with its primary at berlin."""
+    await add_volume(world, mode)
+    for name in names:
+        await world.must(f"volume add {name} 1M {mode}")
+        await world.must(f"pair wait {name} protected")
+
+
+async def start_neighbour(world: World, options: str) -> None:
+    """Start a second host, on the machine ``neighbour``."""
+    Writer(world, await query(world, f"host add {NEIGHBOUR} {options}"), "neighbour").start()
+    await asyncio.sleep(2)
+
+
+async def cut_line(world: World, *volumes: str) -> list[str]:
+    """Cut the link, leave the host only paris and its neighbour only berlin, and return the winner of each volume."""
+    connect_host(world, "berlin", is_connected=False)
+    connect_host(world, "paris", is_connected=False, machine="neighbour")
+    world.set_connected("berlin", "paris", is_connected=False)
+    return [(await wait_for_winner(world, volume))[0] for volume in volumes]
+
+
+async def cut_line_beside_neighbour(mode: str, options: str, expected: list[str], world: World) -> None:
+    await add_volumes(world, mode, "other")
+    await start_host(world)
+    await start_neighbour(world, options)
+    assert await cut_line(world, "app", "other") == expected
+
+
+@pytest.mark.parametrize(
+    ("neighbour", "winners"),
+    [
+        ("--volume other", ["paris", "berlin"]),
+        ("--volume app other --read-only", ["paris", "berlin"]),
+        ("--volume app other", ["berlin", "berlin"]),
+    ],
+)
+@pytest.mark.parametrize("mode", MODES)
+def test_only_a_writer_of_the_group_keeps_it_from_a_writer_at_the_secondary(
+    simulate: Simulate, mode: str, neighbour: str, winners: list[str]
+) -> None:
+    simulate(partial(cut_line_beside_neighbour, mode, neighbour, winners))
+
+
+async def cut_line_with_several_groups(options: str, world: World) -> None:
+    await add_volumes(world, "--active-active", "journal", "other")
+    await start_host(world, f"journal {options}")
+    await start_neighbour(world, "--volume other")
+    assert await cut_line(world, "app", "journal", "other") == ["paris", "paris", "berlin"]
+
+
+@pytest.mark.parametrize("options", ["", "--read-only"])
+def test_all_groups_of_a_host_follow_it(simulate: Simulate, options: str) -> None:
+    simulate(partial(cut_line_with_several_groups, options))
+
+
+async def cut_line_with_single_path(world: World) -> None:
+    await add_volumes(world, "--active-active", "other")
+    connect_host(world, "berlin", is_connected=False)
+    await start_host(world)
+    await start_neighbour(world, "--volume other")
+    assert await cut_line(world, "app", "other") == ["paris", "berlin"]
+
+
+def test_group_follows_a_host_that_has_never_reached_the_primary(simulate: Simulate) -> None:
+    simulate(cut_line_with_single_path)
+
+
+async def cut_line_after_revocation(world: World) -> None:
+    await add_volumes(world, "--active-active", "other")
+    await start_host(world)
+    await start_neighbour(world, "--volume app other")
+    await world.must(f"host remove {NEIGHBOUR} --volume app --force")
+    assert await cut_line(world, "app", "other") == ["paris", "berlin"]
+
+
+def test_host_that_has_lost_its_access_does_not_keep_the_group(simulate: Simulate) -> None:
+    simulate(cut_line_after_revocation)
+
+
+async def cut_off_primary_with_unused_volume(world: World) -> None:
+    await add_volumes(world, PASSIVE, "unused")
+    await start_host(world)
+    assert await cut_line(world, "app", "unused") == ["paris", "paris"]
+
+
+def test_group_without_hosts_leaves_an_array_that_no_host_reaches(simulate: Simulate) -> None:
+    simulate(cut_off_primary_with_unused_volume)
+
+
+async def lose_site_with_neighbour(world: World) -> None:
+    """The neighbour is lost with berlin. The host stands by for ``app``, and nobody uses ``unused``."""
+    await add_volumes(world, PASSIVE, "other", "unused")
+    await start_host(world)
+    await start_neighbour(world, "--volume app other")
+
+    connect_host(world, "paris", is_connected=False, machine="neighbour")
+    world.sites["berlin"].freeze(loses_power=False)()
+    app, other, unused = await asyncio.gather(*(wait_for_winner(world, each) for each in ("app", "other", "unused")))
+    assert max(app[1], unused[1]) < NO_HOST_DELAY_SECONDS < other[1]
+
+
+def test_site_loss_delays_only_groups_whose_hosts_are_all_lost(simulate: Simulate) -> None:
+    simulate(lose_site_with_neighbour)
 
 
 # Health

@@ -50,14 +50,14 @@ class _Path:
 class Writer:
     """The host that ``host add --json`` has described as ``settings``. It has one FUA write in flight per volume."""
 
-    def __init__(self, world: World, settings: dict[str, Any]) -> None:
+    def __init__(self, world: World, settings: dict[str, Any], machine: str = "host") -> None:
         self._world = world
         self._name = settings["name"]
         self._chap = ChapCredentials(settings["chap"]["user"], Secret(settings["chap"]["secret"].encode()))
         self._paths = [_Path(site) for site in settings["sites"]]
         self._luns = {volume["name"]: volume["lun"] for site in settings["sites"] for volume in site["volumes"]}
         self._slots = {name: [_Slot(each * REGION_BYTES // BLOCK) for each in range(_SLOTS)] for name in self._luns}
-        self._process = Process("host", world.network.machine("host"), world.loop)
+        self._process = Process(machine, world.network.machine(machine), world.loop)
         self._tasks: list[asyncio.Task[None]] = []
         self.pause_seconds = 0.5
         """The time between two writes to a volume."""
