@@ -161,7 +161,7 @@ class Quorum(Agent):
         for volume in volumes:
             volume.follow_growth()
             volume.remove_holders()  # each reload of the map can make udev create them again
-            volume.map.map_partitions()
+            volume.map_partitions()
 
         self._state.save_start()
         journal.info(f"started; only this node can write: {', '.join(volume.name for volume in volumes)}")

@@ -13,6 +13,9 @@ from initiator_shim.resource_agent.state import StateFile
 
 _CAPACITY = struct.Struct(">QI")
 _READ_CAPACITY_16 = struct.pack(">BB8xI2x", 0x9E, 0x10, _CAPACITY.size)
+_READ_FIRST_BLOCK = struct.pack(">B6xHx", 0x28, 1)
+_MBR_SIGNATURE = b"\x55\xaa"
+"""The end of a partition table in the first 512 bytes. A GPT has one too."""
 
 
 class Volume:
@@ -75,6 +78,13 @@ class Volume:
         for name in self.map.remove_holders():
             journal.info(f"{self.name}: removed the idle mapping {name}")
 
+    def map_partitions(self) -> None:
+        """Map the partitions, if the volume has an MBR or a GPT. Without one, the wait for udev would be in vain."""
+        _, block_bytes = self._read_capacity()
+        first_block = self._find_shim_path().execute(_READ_FIRST_BLOCK, data_in_length=block_bytes)
+        if first_block[510:512] == _MBR_SIGNATURE:
+            self.map.map_partitions()
+
     def remove_unregistered_paths(self) -> None:
         for disk in self._list_unregistered():
             if disk.is_in_map:
@@ -95,9 +105,8 @@ class Volume:
 
     def follow_growth(self) -> None:
         """Give the map and its paths the current size of the volume."""
-        capacity = self._find_shim_path().execute(_READ_CAPACITY_16, data_in_length=_CAPACITY.size)
-        last_block, block_bytes = _CAPACITY.unpack(capacity)
-        size_bytes = (last_block + 1) * block_bytes
+        block_count, block_bytes = self._read_capacity()
+        size_bytes = block_count * block_bytes
         old_bytes = self.map.size_bytes
         if old_bytes >= size_bytes:
             return
@@ -109,6 +118,12 @@ class Volume:
         if self.map.size_bytes < size_bytes:
             raise DiskError(f"multipathd has not resized the map of {self.name}; see journalctl -u multipathd")
         journal.info(f"{self.name}: size {old_bytes} -> {size_bytes} bytes")
+
+    def _read_capacity(self) -> tuple[int, int]:
+        """Return the number of blocks, and the bytes of each."""
+        capacity = self._find_shim_path().execute(_READ_CAPACITY_16, data_in_length=_CAPACITY.size)
+        last_block, block_bytes = _CAPACITY.unpack(capacity)
+        return last_block + 1, block_bytes
 
     def _find_shim_path(self) -> LinuxDisk:
         """Return the path in the map that shares its session with the quorum disk."""

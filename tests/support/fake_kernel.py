@@ -62,6 +62,7 @@ class FakeKernel:
         self.opened: set[Path] = set()
         self.claimed: set[Path] = set()
         self.removed_at_close: set[Path] = set()
+        self.triggered: set[Path] = set()
         self.queueing: set[Path] = set()
         self.sizes: dict[Path, int] = {}
         self.reservation_key = "none"
@@ -221,8 +222,10 @@ class FakeKernel:
                     raise DiskError(f"{mapping} is busy")
                 for holders in self.holders.values():
                     holders[:] = [each for each in holders if each != mapping]
+            case "udevadm", "trigger":
+                self.triggered.add(mapping)
             case program:
-                assert program in (("udevadm", "trigger"), ("dmsetup", "message"))
+                assert program == ("dmsetup", "message")
         return ""
 
 

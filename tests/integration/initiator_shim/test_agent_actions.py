@@ -16,6 +16,7 @@ from initiator_shim.resource_agent.ownership import DiskReserved
 from initiator_shim.resource_agent.state import STOP_SECONDS, StateFile, Tenure, is_locked
 from target.testing.harness.waiting import wait_until
 from tests.support.fake_kernel import CHALLENGE, DATA, QUORUM, WAIT_SECONDS, Devices, FakeKernel, running_kernel
+from tests.support.fault_commands import write_cdb
 from tests.support.quorum_sites import QuorumSites, quorum_sites
 from tests.support.shims import RELEASE_6, RESERVE_6
 
@@ -227,6 +228,15 @@ async def test_owner_outlives_its_array_until_it_is_fenced(
     await until_failed(node)
     assert await node.run("start") == FAILED
     assert node.is_fenced(DATA.far)
+
+
+async def test_start_waits_for_udev_only_if_the_volume_has_a_partition_table(node: FakeKernel) -> None:
+    assert await node.run("start") == OK
+    assert not node.triggered
+
+    node.execute(DATA.near, write_cdb(0), bytes(510) + b"\x55\xaa")
+    assert [await node.run(action) for action in ("stop", "start")] == [OK, OK]
+    assert node.triggered == {DATA.map}
 
 
 async def test_start_sends_no_command_to_a_lost_site(lab: QuorumSites, node: FakeKernel) -> None:
