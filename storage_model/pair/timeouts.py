@@ -296,10 +296,11 @@ STOP_STALL_SECONDS: Final = 15.0
 STOP_ESTIMATE_SECONDS: Final = 5.0
 """Time for which a stopping array measures a copy before it can decide that the copy is too slow."""
 STOP_PATH_RETURN_SECONDS: Final = 8.0
-"""Maximum time for which a stopping array keeps an active/passive group that is in sync, until its multipath hosts have
-checked their paths to a peer that has just returned."""
+"""Maximum time for which a stopping array keeps a group that is in sync, until its multipath hosts have checked their
+paths to a peer that has just returned."""
 STOP_PATH_CHECKS_SECONDS: Final = 20.0
-"""The same for an active/active group, whose hosts need two checks. Its handover does not wait for them."""
+"""Maximum time for which a stopping array still serves an active/active group that it has handed over, until its
+multipath hosts have checked their paths to the peer twice."""
 STOP_PATH_CHANGE_SECONDS: Final = 5.0
 """Maximum time for which a stopping array keeps its sessions open, until each multipath host has received NOT READY."""
 STOP_FLUSH_TIMEOUT_SECONDS: Final = 2.0

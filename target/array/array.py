@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import time
 from collections.abc import Callable, Collection, Mapping
@@ -189,11 +190,11 @@ class Array:
 
     def list_initiators(self, lun: int) -> list[str]:
         """Return the initiator name of each session that has used or identified ``lun``, and can still see it."""
-        return [nexus.initiator_name for nexus in self._list_users(lun)]
+        return [nexus.initiator_name for nexus in self._list_users(self.units[lun])]
 
-    def _list_users(self, lun: int) -> list[ITNexus]:
-        nexuses = self.server.attachments.list_users(self.units[lun])
-        return [nexus for nexus in nexuses if lun in self.server.visible_units(nexus)]
+    def _list_users(self, unit: LogicalUnit) -> list[ITNexus]:
+        nexuses = self.server.attachments.list_users(unit)
+        return [nexus for nexus in nexuses if unit.lun in self.server.visible_units(nexus)]
 
     def health(self) -> Health:
         """Return the health of this array and its peer. Waits for neither a disk nor the peer."""
@@ -337,18 +338,19 @@ class Array:
 
     async def _execute_call(self, connection: RpcConnection, method: str, message: JsonObject) -> JsonObject:
         if method == REPORT_HOST_PATHS:
-            return dict(to_json_value(self._report_host_paths()))
+            return dict(to_json_value(await self._report_host_paths()))
         return await self._management(connection, method, message)
 
-    def _report_host_paths(self) -> HostPathsReport:
+    async def _report_host_paths(self) -> HostPathsReport:
         if self._is_stopping:
             raise UserError("this array is stopping too", fix="stop one array at a time")
 
         pairs = {}
-        for volume in self.volumes.values():
+        for volume in list(self.volumes.values()):
             if volume.control is not None and volume.control.replica.has_auto_failover:
-                paths = summarise_paths(self._list_users(volume.unit.lun), volume.unit.path_checks, time.monotonic())
+                paths = summarise_paths(self._list_users(volume.unit), volume.unit.path_checks, time.monotonic())
                 pairs[volume.control.replica.identity.name] = paths
+                await asyncio.sleep(0)
         return HostPathsReport(pairs)
 
     def _publish_pair_status(self, replica: Replica) -> None:

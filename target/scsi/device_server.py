@@ -561,12 +561,11 @@ class DeviceServer:
                 self.attachments.record_use(nexus, lu)  # the first use of an LU always gets a unit attention
             elif row is not None and row.writes and self._is_due_to_role(lu, nexus, error):
                 lu.write_results.rejected.add(nexus.initiator_name)
-            if error.sense_key == SenseKey.NOT_READY:
-                lu.path_checks.on_result(nexus, has_passed=False)
-            raise
-        except NotReady:
-            lu.path_checks.on_result(nexus, has_passed=False)
-            raise
+            if error.sense_key != SenseKey.NOT_READY:
+                raise
+            return _fail_path(lu, nexus, error)
+        except NotReady as error:
+            return _fail_path(lu, nexus, error)
 
         return CommandContext(self, lu, task, cdb, row) if status is _GOOD else TaskOutcome(status)
 
@@ -823,6 +822,14 @@ class DeviceServer:
     async def abort_all(self, lu: LogicalUnit) -> None:
         """Abort all commands currently in the task set of the LU, and wait until they have ended."""
         await _abort_and_wait(lu, lu.tasks.all())
+
+
+def _fail_path(lu: LogicalUnit, nexus: ITNexus, not_ready: CheckCondition | NotReady) -> TaskOutcome:
+    """Raise ``not_ready``, or return BUSY if a planned stop has caused it and the host may have no other path."""
+    if nexus.initiator_name in lu.retrying_hosts and nexus not in lu.departing_nexuses:
+        return TaskOutcome(ScsiStatus.BUSY)
+    lu.path_checks.on_result(nexus, has_passed=False)
+    raise not_ready
 
 
 async def _abort_and_wait(lu: LogicalUnit, tasks: list[ScsiTask]) -> set[ITNexus]:

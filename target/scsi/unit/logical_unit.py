@@ -489,6 +489,8 @@ class LogicalUnit:
         self.path_checks = PathChecks()
         self.departing_nexuses: set[ITNexus] = set()
         """The nexuses that get NOT READY, because this array is stopping and their hosts can use the peer."""
+        self.retrying_hosts: frozenset[str] = frozenset()
+        """The initiators that get BUSY instead of NOT READY until this array has stopped. They may lack multipath."""
 
     @property
     def volume(self) -> Volume:

@@ -67,7 +67,7 @@ class LinuxHost:
                 await self.send(site, volume, _MODE_SENSE, length_bytes=4)
 
     async def send(self, site: str, volume: str, cdb: bytes, data: bytes = b"", length_bytes: int = 0) -> bool | None:
-        """Return whether a command has succeeded, or None if the session is closed."""
+        """Return whether a command has succeeded, or None if Linux would wait: after BUSY, or without a session."""
         session = self._sessions.get(site)
         if session is None or session.ended.done():
             return None
@@ -77,7 +77,7 @@ class LinuxHost:
             outcome = await self._process.start(command)
         except SessionError:
             return None
-        return outcome.status == ScsiStatus.GOOD
+        return None if outcome.status == ScsiStatus.BUSY else outcome.status == ScsiStatus.GOOD
 
     async def _stay_logged_in(self, site: str) -> None:
         (entry,) = (each for each in self._settings["sites"] if each["site"] == site)

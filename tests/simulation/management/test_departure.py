@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from storage_model.pair.timeouts import STOP_PATH_CHANGE_SECONDS
+from storage_model.pair.timeouts import STOP_PATH_CHANGE_SECONDS, STOP_PATH_RETURN_SECONDS
 from target.replication.replica import failover_state
 from tests.simulation.management.linux_host import CHECK_SECONDS, TEST_UNIT_READY, LinuxHost
 from tests.simulation.management.steps import GOOD_DATA, Scenario, fill, query
@@ -83,7 +83,7 @@ def test_multipath_host_never_waits_while_the_arrays_restart_in_turn(simulate: S
 async def stop_under_mixed_hosts(mode: str, world: World) -> None:
     await add_volumes(world, mode, "app", "plain", "single")
     mixed = await start_host(world, "mixed", "app plain", mapped=["app"])
-    single = await start_host(world, "single", "single", sites=["berlin"])
+    single = await start_host(world, "single", "app single", sites=["berlin"])
 
     # Neither rescans nor the polls of a disk monitor are path checks at both sites.
     for _ in range(2):
@@ -94,7 +94,7 @@ async def stop_under_mixed_hosts(mode: str, world: World) -> None:
     await stop_service(world, "berlin")
 
     assert not mixed.errors and not single.errors
-    assert (mixed.stalled, single.stalled) == ({"plain"}, {"single"})
+    assert (mixed.stalled, single.stalled) == ({"plain"}, {"app", "single"})
 
 
 @pytest.mark.parametrize("mode", [ACTIVE, PASSIVE])
@@ -145,10 +145,40 @@ def test_arrays_that_stop_together_send_no_host_to_each_other(simulate: Simulate
     simulate(stop_both_arrays)
 
 
+async def stop_without_second_path(mode: str, world: World) -> None:
+    await add_volumes(world, mode, "app")
+    await start_host(world, "host", "app", mapped=["app"], sites=["berlin"])
+
+    assert STOP_PATH_RETURN_SECONDS <= await stop_service(world, "berlin") < 9
+    assert has_taken_over(world, "paris", "app")
+
+
+@pytest.mark.parametrize("mode", [ACTIVE, PASSIVE])
+def test_wait_for_a_hosts_second_path_ends_before_a_container_is_killed(simulate: Simulate, mode: str) -> None:
+    simulate(partial(stop_without_second_path, mode))
+
+
+async def cut_link_during_wait_for_host(world: World) -> None:
+    await add_volumes(world, PASSIVE, "app")
+    await start_host(world, "host", "app", mapped=["app"], sites=["berlin"])
+
+    stopping = asyncio.create_task(stop_service(world, "berlin"))
+    await asyncio.sleep(1)
+    world.set_connected("berlin", "paris", is_connected=False)
+    await asyncio.sleep(3)
+    world.set_connected("berlin", "paris", is_connected=True)
+    await stopping
+    assert has_taken_over(world, "paris", "app")
+
+
+def test_short_link_failure_during_the_wait_for_a_host_strands_no_group(simulate: Simulate) -> None:
+    simulate(cut_link_during_wait_for_host)
+
+
 async def interrupt_wait_for_resync(mode: str, is_killed: bool, world: World) -> None:
     """No witness is reachable, so paris serves a group only if berlin has handed it over."""
     await add_volumes(world, mode, "app", "single", "bulk")
-    await start_host(world, "host", "app")
+    plain = await start_host(world, "host", "app")
     single = await start_host(world, "single", "single", sites=["berlin"])
     for address in ADDRESSES.values():
         world.network.block(address, world.etcd.machine.name)
@@ -162,7 +192,8 @@ async def interrupt_wait_for_resync(mode: str, is_killed: bool, world: World) ->
     await world.must("pair wait app in-sync")
     await world.must("pair wait single in-sync")
 
-    single.errors.clear()  # those of the link cut, which Linux would have retried
+    for host in (plain, single):
+        host.errors.clear()  # those of the link cut, which Linux would have retried
     stopping = begin_stop(world, "berlin")
     await asyncio.sleep(4)  # longer than paris waits before it retries a resync
     assert not stopping.done()
@@ -174,6 +205,7 @@ async def interrupt_wait_for_resync(mode: str, is_killed: bool, world: World) ->
         world.set_connected("berlin", "paris", is_connected=False)
     await asyncio.sleep(10)
     assert has_taken_over(world, "paris", "app")
+    assert not plain.errors
 
 
 @pytest.mark.parametrize("is_killed", [True, False])
