@@ -14,6 +14,7 @@ import logging
 from asyncio import Task, TaskGroup, create_task
 from collections.abc import Iterator, Mapping
 
+from storage_model.errors import list_names
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import Arbiter
 from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS, NO_HOST_DELAY_SECONDS
@@ -107,10 +108,10 @@ class HostReach:
 
     def _log_delayed_groups(self) -> None:
         disconnected = (each.identity.name for each in self._list_replicas() if not each.link.is_up)
-        for group in dict.fromkeys(self._controls[name].group for name in disconnected):
-            if self.lacks_hosts(group):
-                log.warning(
-                    "pair %s: tiebreak: no host that writes to it answers this array; %s gets the head start",
-                    ", ".join(group.replicas),
-                    group.replicas.sites.peer,
-                )
+        groups = dict.fromkeys(self._controls[name].group for name in disconnected)
+        if delayed := [group.replicas for group in groups if self.lacks_hosts(group)]:
+            log.warning(
+                "tiebreak: no host that writes to %s answers this array; %s gets the head start",
+                list_names([name for replicas in delayed for name in replicas]),
+                delayed[0].sites.peer,
+            )
