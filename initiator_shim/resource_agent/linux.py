@@ -85,8 +85,11 @@ class LinuxDisk(NamedTuple):
 
     @property
     def identification_page(self) -> bytes:
-        """The kernel's copy of VPD page 83h, which is available even if the array does not answer."""
-        return (_find_sysfs(self.path) / "device/vpd_pg83").read_bytes()
+        """The kernel's copy of VPD page 83h, which is available even if the array does not answer; else empty."""
+        try:
+            return (_find_sysfs(self.path) / "device/vpd_pg83").read_bytes()
+        except (DiskError, OSError):  # the disk has just disappeared
+            return b""
 
     @property
     def is_in_map(self) -> bool:

@@ -15,7 +15,7 @@ from initiator_shim.resource_agent.volume import Volume
 
 ROUND_SECONDS = 0.4
 ROUNDS = 25
-"""The repetitions after a move. For two of its checks, multipathd may fail the new path again on an old result."""
+"""The rounds after each move. They cover two checks of multipathd, which may fail the new path on an old result."""
 
 
 class PathSelection:
