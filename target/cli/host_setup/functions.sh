@@ -13,6 +13,7 @@
 #   each_volume COMMAND         runs COMMAND NAME WWID KIND, where KIND is data or quorum
 
 HEADER='# Written by the script of pairvol host add. Without this line, the script leaves the file alone.'
+MULTIPATH_CONF=/etc/multipath.conf
 RULES=/etc/udev/rules.d/70-pairvol-name
 SESSIONS=/sys/class/iscsi_session
 DEVICE_TIMEOUT_SECONDS=60
@@ -208,23 +209,44 @@ list_old_paths() {
     done
 }
 
+# Print the WWID that DISK has now, or nothing if its array does not answer.
+query_wwid() { /lib/udev/scsi_id -g -u "/dev/$1" || true; }
+
+# Succeed if a path of the map DEVICE still leads to the disk of that map.
+is_served() {
+    local disk
+    for disk in $(list_names "/sys/block/$1"/slaves/*); do
+        if [ "mpath-$(query_wwid "$disk")" = "$(cat "/sys/block/$1/dm/uuid")" ]; then return 0; fi
+    done
+    return 1
+}
+
 # Print the map that had the name of a volume. It may have lost all its paths.
 list_old_map() {
-    local wwid
+    local wwid map
     [ -z "$absent_site" ] || return 0 # the map may be that of the absent site's volume with the same name
-    wwid=$(read_rules "$(choose_name "$1")" wwid)
-    [ "${wwid:-$2}" = "$2" ] || find_map "$wwid"
+    wwid=$(read_rules "$(choose_name "$1" "$2")" wwid)
+    [ "${wwid:-$2}" != "$2" ] || return 0
+    map=$(find_map "$wwid")
+    [ -z "$map" ] || is_served "$map" || echo "$map"
+}
+
+# A saved script lacks the WWIDs of later restores, and would take the current disks for old ones.
+check_is_current() {
+    local disk wwid
+    for disk in $(list_old_paths "$@"); do
+        wwid=$(query_wwid "$disk")
+        [ "${wwid:-$4}" = "$4" ] || fail "LUN $3 has changed since this script was printed; print it again"
+    done
 }
 
 # Fail the queued I/O of DEVICE if it is the map of a disk that no site serves. That I/O would wait for ever, so a probe
 # by udev would keep the map open, and an unmount would hang.
 fail_queued_io() {
-    local uuid disk
+    local uuid
     uuid=$(grep -s ^mpath- "/sys/block/$1/dm/uuid") || return 0
     if each_path echo | cut -d ' ' -f 4 | grep -xF "${uuid#mpath-}" >/dev/null; then return 0; fi
-    for disk in $(list_names "/sys/block/$1"/slaves/*); do # a saved script lacks the WWIDs of later restores
-        if [ "mpath-$(/lib/udev/scsi_id -g -u "/dev/$disk")" = "$uuid" ]; then return 0; fi
-    done
+    if is_served "$1"; then return 0; fi
 
     multipathd disablequeueing map "$(read_map_name "$1")" >/dev/null || true # it may have dropped the map
     dmsetup message "$(read_map_name "$1")" 0 fail_if_no_path
@@ -232,6 +254,7 @@ fail_queued_io() {
 
 remove_old_disks() {
     local device devices map
+    each_path check_is_current
     devices=$(each_volume list_old_map && each_path list_old_paths)
     [ -n "$devices" ] || return 0
 
@@ -254,10 +277,16 @@ remove_old_disks() {
 
 # ---- Multipath settings and names
 
+# Succeed if the section "devices" of the administrator's file contains MARK. A blacklist can contain it too.
+has_own_settings() {
+    [ -e "$MULTIPATH_CONF" ] || return 1
+    sed 's/#.*//' "$MULTIPATH_CONF" | grep -oE "blacklist|devices|$1" | grep -A 1 -x devices | grep -x "$1" >/dev/null
+}
+
 install_section() {
     local file=/etc/multipath/conf.d/$1
-    if [ ! -e "$file" ] && grep -sq "^[^#]*$2" /etc/multipath.conf; then
-        warn "keeping the settings for $2 in /etc/multipath.conf"
+    if [ ! -e "$file" ] && has_own_settings "$2"; then
+        warn "keeping the settings for $2 in $MULTIPATH_CONF"
     elif needs_update "$file" "$3"; then
         write_file "$file" "$3"
         # Only after a change, because this also adds the paths that the resource agent keeps out of their maps.
@@ -268,9 +297,18 @@ install_section() {
 # Print the values of the comments "# KEY VALUE" in the udev rules for NAME.
 read_rules() { [ ! -e "$RULES-$1.rules" ] || sed -n "s/^# $2 //p" "$RULES-$1.rules"; }
 
+# choose_name NAME WWID
 # Print the name of a volume in /dev/pairvol. It has a suffix if a volume of other sites had the name first.
 choose_name() {
-    local target name=$1
+    local file target name=$1
+    for file in "$RULES-$1"@*.rules; do # a disk keeps its suffix while the site of its namesake is absent
+        if grep -sqxF "# wwid $2" "$file"; then
+            file=${file#"$RULES-"}
+            echo "${file%.rules}"
+            return
+        fi
+    done
+
     [ ! -e "$RULES-$1@$pair_label.rules" ] || name=$1@$pair_label
     for target in $(read_rules "$1" target); do
         if is_own_target "$target"; then
@@ -297,7 +335,7 @@ format_rules() {
 # This precedes the logins and the rescan, or LVM would activate the volume on a single path.
 declare_volume() {
     local name text file
-    name=$(choose_name "$1")
+    name=$(choose_name "$1" "$2")
     [ "$name" = "$1" ] || warn "/dev/pairvol/$1 is a volume of other sites, so this one is /dev/pairvol/$name"
     text=$(format_rules "$name" "$2" "$3")
     if needs_update "$RULES-$name.rules" "$text"; then write_file "$RULES-$name.rules" "$text"; fi
@@ -305,7 +343,10 @@ declare_volume() {
     file=/etc/multipath/conf.d/60-pairvol-quorum-$name.conf
     if [ "$3" = quorum ]; then # unless find_multipaths is strict, every disk with two paths would get a map
         text=$(printf 'blacklist {\n  wwid "^%s$"\n}' "$(echo "$2" | sed 's/[.+]/[&]/g')")
-        if needs_update "$file" "$text"; then write_file "$file" "$text"; fi
+        if needs_update "$file" "$text"; then
+            write_file "$file" "$text"
+            is_service_running || quietly multipathd reconfigure
+        fi
         return
     fi
 
@@ -486,7 +527,7 @@ attach_quorum() {
 attach_volume() {
     local link
     step="attach the volume $1"
-    link=/dev/pairvol/$(choose_name "$1")
+    link=/dev/pairvol/$(choose_name "$1" "$2")
     "attach_$3" "$link" "$2"
     echo "$link is ready"
 }

@@ -92,6 +92,30 @@ def test_second_pair_of_sites_takes_no_name_from_the_first(tmp_path: Path) -> No
     assert declare_volumes(BERLIN, tmp_path) == declare_volumes(OSLO, tmp_path) == both
 
 
+def test_disk_keeps_its_suffix_while_the_site_of_its_namesake_is_absent(tmp_path: Path) -> None:
+    fakes = f"RULES={tmp_path}/name; iscsiadm() {{ :; }}; multipath() {{ :; }}"
+    run_sh(replace_steps(make_host(BERLIN, OSLO), f"{fakes}; each_volume declare_volume"))
+
+    host = replace(make_host(OSLO), absent_site="berlin")
+    assert run_sh(replace_steps(host, f"{fakes}; each_volume choose_name")).stdout == "db@oslo\n"
+
+
+@pytest.mark.parametrize(("present_wwid", "is_refused"), [("3a", False), ("", False), ("3later", True)])
+def test_script_from_before_a_restore_removes_no_disk(present_wwid: str, is_refused: bool) -> None:
+    fakes = f"list_old_paths() {{ echo sda; }}; query_wwid() {{ echo {present_wwid}; }}"
+    steps = "step=test; each_volume() { :; }; fail_queued_io() { echo removing; exit; }; remove_old_disks"
+    result = run_sh(replace_steps(make_host(BERLIN), f"{fakes}; {steps}"))
+    assert ("print it again" in result.stderr, "removing" in result.stdout) == (is_refused, not is_refused)
+
+
+@pytest.mark.parametrize(("section", "is_kept"), [("devices", True), ("blacklist_exceptions", False)])
+def test_only_a_device_section_counts_as_own_settings(tmp_path: Path, section: str, is_kept: bool) -> None:
+    file = tmp_path / "multipath.conf"
+    file.write_text(f'devices {{\n}}\n{section} {{\n  device {{\n    vendor "PAIRVOL"\n  }}\n}}\n')
+    result = run_sh(replace_steps(make_host(BERLIN), f"MULTIPATH_CONF={file}; has_own_settings PAIRVOL"))
+    assert (result.returncode == 0) == is_kept
+
+
 def test_file_of_the_administrator_is_kept(tmp_path: Path) -> None:
     (tmp_path / "name-db.rules").write_text("# mine\n")
     assert declare_volumes(BERLIN, tmp_path) == {"name-db.rules": "# mine\n"}
