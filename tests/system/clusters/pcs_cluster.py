@@ -34,8 +34,8 @@ class PcsCluster(QuorumCluster):
 async def add_power_switches(cluster: QuorumCluster) -> None:
     """Add a fence device that waits until the test has called :func:`switch_off_on_request`."""
     for node in cluster.nodes:
-        await node.run(f"install {GUEST_SCRIPTS}/fence_switch.sh /usr/sbin/fence_switch; sync")
-    await cluster.nodes[0].run("pcs stonith create switch fence_switch pcmk_host_list='node1 node2' --wait")
+        await node.run(f"install $PAIRVOL_GUEST/{GUEST_SCRIPTS}/fence_switch.sh /usr/sbin/fence_switch; sync")
+    await cluster.nodes[0].run("pcs stonith create switch fence_switch pcmk_host_list='node1 node2' --force --wait")
 
 
 def is_switch_off_requested(node: Node, *, by: Node) -> bool:

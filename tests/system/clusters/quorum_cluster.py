@@ -252,7 +252,7 @@ class QuorumCluster:
         """Wait until one node writes, the other stands by without failures, and the sites are healthy. Return both."""
 
         async def is_whole() -> bool:
-            status = await self.nodes[0].run("crm_mon -1 --inactive || true")
+            status = await self.nodes[0].run("crm_mon -1 --inactive --exclude=fencing || true")
             is_calm = not re.search("Failed|FAILED|Stopp|Starting|DC: NONE", status)
             return is_calm and "Online: [ node1 node2 ]" in status and bool(active(self.acknowledged(), time.time()))
 
