@@ -28,7 +28,6 @@ from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, enc
 from storage_model.standards.scsi_target_port_groups import AccessState, StatusCode
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction, TaskFunctionResponse
 from storage_model.volume import (
-    NotReady,
     OutcomeUnknown,
     VolumeError,
 )
@@ -60,6 +59,7 @@ _PAIR_CONTROL = (OperationCode.PAIR_CONTROL_IN, OperationCode.PAIR_CONTROL_OUT)
 _ALLOWED_WITH_STALE_LUN = (OperationCode.INQUIRY, OperationCode.REPORT_LUNS, *_PAIR_CONTROL)
 """Commands allowed despite a stale LUN mapping: discovery, and pair control."""
 _ROLE_REJECTIONS = (AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_STANDBY_STATE, AscAscq.WRITE_PROTECTED)
+_IN_TRANSITION = AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_ASYMMETRIC_ACCESS_STATE_TRANSITION
 _READ_ROW, _WRITE_ROW = (row for row in COMMAND_ROWS if row.name in ("READ_16", "WRITE_16"))
 """The commands that stand for a fast-path batch in the admission check."""
 
@@ -316,9 +316,9 @@ class DeviceServer:
                 # The LU is offline only briefly, so the command waits instead of failing.
                 tasks.add(task)
                 return self._finish(lu, task, self._execute_after(lu.offline.wait, lu, task))
-            outcome = build_check_condition(error, lu)
+            outcome = _fail_task(lu, task, error)
         except VolumeError as error:
-            outcome = build_check_condition(map_volume_error(error, task, lu), lu)
+            outcome = _fail_task(lu, task, map_volume_error(error, task, lu))
 
         if isinstance(outcome, TaskOutcome):
             if tasks.stalled:  # this command is in the task set if it has stalled on the disk, or is a retry
@@ -397,11 +397,11 @@ class DeviceServer:
         try:
             return await rest
         except CheckCondition as error:
-            return build_check_condition(error, lu)
+            return _fail_task(lu, task, error)
         except OutcomeUnknown:
             return TaskOutcome(OUTCOME_UNKNOWN)
         except VolumeError as error:
-            return build_check_condition(map_volume_error(error, task, lu), lu)
+            return _fail_task(lu, task, map_volume_error(error, task, lu))
         finally:
             lu.end_task(task)
 
@@ -561,11 +561,7 @@ class DeviceServer:
                 self.attachments.record_use(nexus, lu)  # the first use of an LU always gets a unit attention
             elif row is not None and row.writes and self._is_due_to_role(lu, nexus, error):
                 lu.write_results.rejected.add(nexus.initiator_name)
-            if error.sense_key != SenseKey.NOT_READY:
-                raise
-            return _fail_path(lu, nexus, error)
-        except NotReady as error:
-            return _fail_path(lu, nexus, error)
+            raise
 
         return CommandContext(self, lu, task, cdb, row) if status is _GOOD else TaskOutcome(status)
 
@@ -824,12 +820,15 @@ class DeviceServer:
         await _abort_and_wait(lu, lu.tasks.all())
 
 
-def _fail_path(lu: LogicalUnit, nexus: ITNexus, not_ready: CheckCondition | NotReady) -> TaskOutcome:
-    """Raise ``not_ready``, or return BUSY if a planned stop has caused it and the host may have no other path."""
-    if nexus.initiator_name in lu.retrying_hosts and nexus not in lu.departing_nexuses:
-        return TaskOutcome(ScsiStatus.BUSY)
-    lu.path_checks.on_result(nexus, has_passed=False)
-    raise not_ready
+def _fail_task(lu: LogicalUnit, task: ScsiTask, error: CheckCondition) -> TaskOutcome:
+    """Return the outcome for ``error``. During a planned stop, a host that may lack multipath gets no NOT READY."""
+    nexus = task.nexus
+    if error.sense_key == SenseKey.NOT_READY:
+        if nexus.initiator_name in lu.retrying_hosts and nexus not in lu.departing_nexuses:
+            return TaskOutcome(ScsiStatus.BUSY)
+        if error.asc_ascq != _IN_TRANSITION:  # which hosts retry on the same path
+            lu.path_checks.on_failed(nexus)
+    return build_check_condition(error, lu)
 
 
 async def _abort_and_wait(lu: LogicalUnit, tasks: list[ScsiTask]) -> set[ITNexus]:

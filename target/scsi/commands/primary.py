@@ -45,13 +45,8 @@ async def test_unit_ready(context: CommandContext) -> TaskOutcome:
     offline = context.lu.offline
     if offline is not None and offline.wait is not None:
         await offline.wait()  # as a READ would
-
-    has_passed = False
-    try:
-        await _check_usable(context.lu)
-        has_passed = True
-    finally:
-        context.lu.path_checks.on_result(context.task.nexus, has_passed=has_passed)
+    await _check_usable(context.lu)
+    context.lu.path_checks.on_passed(context.task.nexus)
     return TaskOutcome()
 
 

@@ -39,10 +39,15 @@ class PathChecks:
         if path is not None and path.check_times and now - path.check_times[-1] < MIN_INTERVAL_SECONDS:
             path.check_times.pop()
 
-    def on_result(self, nexus: ITNexus, *, has_passed: bool) -> None:
-        """Record that a check has passed, or that any command has failed with NOT READY."""
-        if (path := self._paths.get(nexus)) is not None:
-            path.has_passed = has_passed
+    def on_passed(self, nexus: ITNexus) -> None:
+        """Record that a TEST UNIT READY has succeeded."""
+        if nexus in self._paths:
+            self._paths[nexus].has_passed = True
+
+    def on_failed(self, nexus: ITNexus) -> None:
+        """Record that any command has failed with NOT READY, after which the host avoids the path."""
+        if nexus in self._paths:
+            self._paths[nexus].has_passed = False
 
     def remove_nexus(self, nexus: ITNexus) -> None:
         self._paths.pop(nexus, None)
