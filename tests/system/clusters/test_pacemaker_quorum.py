@@ -751,17 +751,19 @@ class TestWithPcsAndStonith:
         async with nodes_with_storage(tmp_path_factory.mktemp("pcs"), EmptySites, system, PcsCluster) as up:
             yield up
 
-    async def test_service_fails_over_before_and_after_stonith_is_enabled(
-        self, cluster: QuorumCluster, record_property: Report
+    async def test_service_fails_over_without_stonith(self, cluster: QuorumCluster, record_property: Report) -> None:
+        assert (await check_fault(cluster, lose_owners_site, record_property)).restarts == 1
+
+    @pytest.mark.parametrize(
+        ("fault", "restarts"),
+        [(cut_heartbeat_with_stonith, 0), (lose_owners_site_with_stonith, 1), (boot_one_node_with_stonith, 1)],
+    )
+    async def test_fault_with_stonith_loses_no_record(
+        self, cluster: QuorumCluster, fault: Fault, restarts: int, record_property: Report
     ) -> None:
-        for fault, restarts in (
-            (lose_owners_site, 1),
-            (enable_stonith, 0),
-            (cut_heartbeat_with_stonith, 0),
-            (lose_owners_site_with_stonith, 1),
-            (boot_one_node_with_stonith, 1),
-        ):
-            assert (await check_fault(cluster, fault, record_property)).restarts == restarts
+        if not await cluster.nodes[0].run("ls /usr/sbin | grep fence_switch || true"):
+            assert (await check_fault(cluster, enable_stonith, record_property)).restarts == 0
+        assert (await check_fault(cluster, fault, record_property)).restarts == restarts
 
 
 @pytest.mark.usefixtures("require_root")
