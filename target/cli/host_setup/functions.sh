@@ -17,6 +17,7 @@ MULTIPATH_CONF=/etc/multipath.conf
 RULES=/etc/udev/rules.d/70-pairvol-name
 SESSIONS=/sys/class/iscsi_session
 DEVICE_TIMEOUT_SECONDS=60
+BUSY_UDEV_TIMEOUT_SECONDS=600
 NEEDS_REATTACH_STATUS=3
 
 # ---- Messages and files
@@ -461,12 +462,16 @@ check_login() {
 list_paths() { [ "$1" != "$5" ] || list_disks "$2" "$3" "$4"; }
 
 # wait_for DESCRIPTION COMMAND...
+# With many volumes, udev can be busy for minutes, so the timeout is longer while it has events queued.
 wait_for() {
-    local description=$1 seconds=0
+    local description=$1 seconds=0 limit
     shift
     until "$@"; do
         seconds=$((seconds + 1))
-        [ $seconds -le $DEVICE_TIMEOUT_SECONDS ] || fail "$description is missing; see multipath -ll and pairvol health"
+        limit=$DEVICE_TIMEOUT_SECONDS
+        [ ! -e /run/udev/queue ] || limit=$BUSY_UDEV_TIMEOUT_SECONDS
+        [ $seconds -le $limit ] || fail "$description is missing; see multipath -ll and pairvol health"
+        [ $((seconds % 20)) != 0 ] || warn "waiting for $description"
         sleep 1
     done
 }

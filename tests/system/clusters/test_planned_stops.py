@@ -59,7 +59,13 @@ async def start_multipath_host(sites: EmptySites) -> HostMachine:
     initiator = "iqn.1993-08.org.debian:multipath"
     host = await sites.boot_host(1, "multipath", sites.cleanup.enter_context(newest_node_files(in_qemu=True)))
     await host.start(initiator)
-    await run(host, await sites.cli(0, "host", "add", initiator, "--volume", *VOLUMES, "--script"))
+
+    # The setup can take longer than a guest's command may.
+    (host.share / "setup.sh").write_text(await sites.cli(0, "host", "add", initiator, "--volume", *VOLUMES, "--script"))
+    await run(host, "touch /share/setup.log; { sh /share/setup.sh; echo status $?; } &>/share/setup.log &")
+    log = host.share / "setup.log"
+    await wait_until(lambda: "status" in log.read_text(), within=2 * RECOVERY_SECONDS, interval=1, what="the setup")
+    assert log.read_text().endswith("status 0\n"), log.read_text()
     assert (await run(host, "multipath -ll")).count("hwhandler='1 alua'") == len(VOLUMES)
 
     writer = f"python3 {GUEST_SCRIPTS}/verify_writes.py /share/log /dev/pairvol/*"
