@@ -47,6 +47,11 @@ class Quorum(Agent):
         if self._tenure.is_defended:
             raise DiskError("another resource on this node has this quorum disk; give each service its own group")
 
+        # A busy Pacemaker lets the failure of that resource expire. An attempt at an isolated array would then keep
+        # this start pending for a minute, and Pacemaker would restart the service if the other node returned meanwhile.
+        if self._tenure.needs_challenge:
+            raise NotOwner("this node has lost the quorum disk, and must win it with ocf:pairvol:challenge first")
+
         try:
             self._take_over(self._prepare_volumes())
         except (NotOwner, DiskError, OSError):

@@ -29,6 +29,7 @@ class Challenge(Agent):
         if not (has_won or self._tenure.is_defended):
             ownership.win(self._quorum, [])
             self._tenure.record_win()
+        self._tenure.record_challenge(is_started=True)
         self._state_path.touch()
         return ExitStatus.SUCCESS
 
@@ -42,9 +43,13 @@ class Challenge(Agent):
 
     def stop(self) -> ExitStatus:
         """Release the quorum disk, unless this node is defending it."""
-        if self._state_path.exists() and not self._tenure.is_defended:
+        if not self._state_path.exists():
+            return ExitStatus.SUCCESS
+
+        if not self._tenure.is_defended:
             self._release()
-        self._state_path.unlink(missing_ok=True)
+        self._tenure.record_challenge(is_started=False)
+        self._state_path.unlink()
         return ExitStatus.SUCCESS
 
 

@@ -91,6 +91,7 @@ class Tenure:
     def __init__(self, prefix: str) -> None:
         self._lock = Path(f"{prefix}.lock")
         self._loss = Path(f"{prefix}.lost")
+        self._challenge = Path(f"{prefix}.challenge")
 
     @property
     def is_defended(self) -> bool:
@@ -105,6 +106,17 @@ class Tenure:
     def needs_stop(self) -> bool:
         """True from a loss until Pacemaker has stopped the service."""
         return self.is_lost and self._lock.exists()
+
+    @property
+    def needs_challenge(self) -> bool:
+        """True after a loss while ``ocf:pairvol:challenge`` is still started from the earlier win."""
+        return self.is_lost and self._challenge.exists()
+
+    def record_challenge(self, *, is_started: bool) -> None:
+        if is_started:
+            self._challenge.touch()
+        else:
+            self._challenge.unlink(missing_ok=True)
 
     def lock_until_exit(self) -> None:
         fcntl.flock(os.open(self._lock, os.O_CREAT, 0o600), fcntl.LOCK_EX)

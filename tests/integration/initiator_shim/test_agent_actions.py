@@ -284,7 +284,10 @@ async def test_owner_whose_commands_are_held_gives_up_both_resources(node: FakeK
         is_repaired.set()
 
     assert await node.run("stop") == OK
+    assert await node.run("start") == FAILED
+    assert "with ocf:pairvol:challenge first" in node.exit_reason
     assert await node.run("start", CHALLENGE) == OK
+    assert await node.run("start") == OK
 
 
 @pytest.mark.slow
