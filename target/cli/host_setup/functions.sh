@@ -504,17 +504,11 @@ wait_for_link() {
 
 # attach_data LINK WWID
 attach_data() {
-    local map holder partition
+    local map
     wait_for "the map of $2" create_map "$2"
     map=$(find_map "$2")
     grow_map "$map"
     wait_for_link "$1" "$map"
-
-    settle
-    for holder in $(list_holders "$map"); do
-        partition=$(grep -so '^part[0-9]*' "/sys/block/$holder/dm/uuid") || continue
-        wait_for_link "$1-$partition" "$holder"
-    done
 }
 
 # attach_quorum LINK WWID
@@ -530,10 +524,20 @@ attach_quorum() {
 }
 
 attach_volume() {
-    local link
     step="attach the volume $1"
+    "attach_$3" "/dev/pairvol/$(choose_name "$1" "$2")" "$2"
+}
+
+name_partitions() {
+    local link map holder partition
+    step="name the partitions of $1"
     link=/dev/pairvol/$(choose_name "$1" "$2")
-    "attach_$3" "$link" "$2"
+    for map in $(find_map "$2"); do
+        for holder in $(list_holders "$map"); do
+            partition=$(grep -so '^part[0-9]*' "/sys/block/$holder/dm/uuid") || continue
+            wait_for_link "$link-$partition" "$holder"
+        done
+    done
     echo "$link is ready"
 }
 
@@ -572,5 +576,7 @@ $reattach_command" $NEEDS_REATTACH_STATUS
 
     settle
     each_volume attach_volume
+    settle
+    each_volume name_partitions
     trap - EXIT
 }
