@@ -30,6 +30,11 @@ pytestmark = pytest.mark.system
 
 STOPS = int(os.environ.get("PAIRVOL_STOPS", "4"))
 VOLUMES = [f"volume{number}" for number in range(20)]
+REDUCE_UDEV_RULES = """
+    ls -d /usr/lib/udev/rules.d/* | grep -vE -- '-(dm|dm-mpath|dm-notify|multipath|persistent-storage).rules' | xargs rm
+    udevadm control --reload
+"""
+"""With all rules, the emulated processor would need minutes for the events of these volumes."""
 GUEST_SCRIPTS = "$PAIRVOL_ROOT/tests/system/clusters/guest"
 
 
@@ -59,6 +64,7 @@ async def start_multipath_host(sites: EmptySites) -> HostMachine:
     initiator = "iqn.1993-08.org.debian:multipath"
     host = await sites.boot_host(1, "multipath", sites.cleanup.enter_context(newest_node_files(in_qemu=True)))
     await host.start(initiator)
+    await run(host, REDUCE_UDEV_RULES)
 
     # The setup can take longer than a guest's command may.
     (host.share / "setup.sh").write_text(await sites.cli(0, "host", "add", initiator, "--volume", *VOLUMES, "--script"))
@@ -68,6 +74,7 @@ async def start_multipath_host(sites: EmptySites) -> HostMachine:
     assert log.read_text().endswith("status 0\n"), log.read_text()
     assert (await run(host, "multipath -ll")).count("hwhandler='1 alua'") == len(VOLUMES)
 
+    await run(host, "udevadm settle; udevadm control --stop-exec-queue")  # each change of a path is an event
     writer = f"python3 {GUEST_SCRIPTS}/verify_writes.py /share/log /dev/pairvol/*"
     await run(host, f"touch /share/log; {writer} &>/dev/null &")
     return host
@@ -114,14 +121,16 @@ async def until_all_written(host: HostMachine, rounds: int, since: int) -> list[
 
 
 async def test_multipath_host_moves_and_the_others_get_no_error(sites: EmptySites, record_property: Report) -> None:
-    multipath_host, *plain_hosts = await asyncio.gather(
-        start_multipath_host(sites), start_plain_host(sites, 2, 1), start_plain_host(sites, 3, 2)
-    )
+    multipath_host = await start_multipath_host(sites)
+    plain_hosts = await asyncio.gather(start_plain_host(sites, 2, 1), start_plain_host(sites, 3, 2))
     await sites.until_whole()
     await until_all_written(multipath_host, rounds=15, since=0)
 
     longest_pauses = []
     for number in range(STOPS):
+        for host in (multipath_host, *plain_hosts):
+            await run(host, "true")  # a guest's script ends after ten minutes without a command
+
         site = number % 2
         since = (multipath_host.share / "log").stat().st_size
         await sites.stop_array(site)
