@@ -303,6 +303,9 @@ STOP_PATH_CHECKS_SECONDS: Final = 20.0
 multipath hosts have checked their paths to the peer twice."""
 STOP_PATH_CHANGE_SECONDS: Final = 5.0
 """Maximum time for which a stopping array keeps its sessions open, until each multipath host has received NOT READY."""
+STOP_BUSY_SECONDS: Final = 15.0
+"""Maximum time for which a stopping array answers BUSY instead of NOT READY for an active/passive group that it has
+handed over, if a host may lack multipath."""
 STOP_FLUSH_TIMEOUT_SECONDS: Final = 2.0
 """Time that a stopping array waits for the flush of its replicas before it hands them over."""
 

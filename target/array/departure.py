@@ -7,7 +7,7 @@ such software (``path_checks``).
 - An active/active volume is usable at both sites, so each host moves by itself. The other hosts are served until
   ``Array.stop`` closes their sessions.
 - An active/passive volume is usable only at its primary site, so its hosts move by the handover of its group. The other
-  hosts then get BUSY, which they retry until their sessions close.
+  hosts then get BUSY, which they retry until their sessions close, or for ``STOP_BUSY_SECONDS``.
 
 The stop may wait for a resync (``PlannedStop``), or for hosts to check their paths to a peer that has just returned. A
 kill or a link failure during such a wait would stop the groups that are still here. A group is therefore handed over at
@@ -21,6 +21,7 @@ import logging
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import partial
 from math import inf
 
@@ -29,6 +30,7 @@ from storage_model.formats import from_json_value
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole
 from storage_model.pair.timeouts import (
+    STOP_BUSY_SECONDS,
     STOP_FLUSH_TIMEOUT_SECONDS,
     STOP_PATH_CHANGE_SECONDS,
     STOP_PATH_CHECKS_SECONDS,
@@ -54,6 +56,16 @@ _VOLUMES_PER_ROUND = 100
 """With more volumes, the rounds are further apart, because each visits all volumes at both arrays."""
 _REPORT_TIMEOUT_SECONDS = 5.0
 _HANDOVER_RETRY_SECONDS = 5.0
+
+
+class _Wait(Enum):
+    """The longest wait that still lies ahead of a stop."""
+
+    NONE = auto()
+    PATH_CHANGE = auto()
+    """Hosts must send a command to get NOT READY, which takes a few seconds at most."""
+    PATH_CHECKS = auto()
+    RESYNC = auto()
 
 
 @dataclass(slots=True)
@@ -134,15 +146,16 @@ class Departure:
 
         groups = await self._classify_groups(at_peer)
         reconnecting = {name for hosts in groups.values() for name in hosts.reconnecting}
-        is_waiting = is_resyncing or bool(reconnecting)
-        has_movable_path = any(hosts.movable_paths for hosts in groups.values())
+        wait = _Wait.NONE
+        if is_resyncing:
+            wait = _Wait.RESYNC
+        elif reconnecting:
+            wait = _Wait.PATH_CHECKS
+        elif any(hosts.movable_paths for hosts in groups.values()):
+            wait = _Wait.PATH_CHANGE
 
-        due = {
-            group: hosts
-            for group, hosts in groups.items()
-            if _should_hand_over(group, hosts, is_waiting=is_waiting, has_movable_path=has_movable_path)
-        }
-        await self._hand_over(due)
+        await self._hand_over({group: hosts for group, hosts in groups.items() if _is_due(group, hosts, wait)})
+        self._end_retries()
 
         # The hosts leave after the handover, so that it finds none of their commands in flight between the arrays.
         paths = []
@@ -235,6 +248,14 @@ class Departure:
         await self._peer.hand_over_early(groups)
         self._attempted_at |= dict.fromkeys(groups, time.monotonic())
 
+    def _end_retries(self) -> None:
+        """Stop answering BUSY for active/passive groups, which would stall a multipath host that checks no paths."""
+        for volume in self._volumes.values():
+            if volume.control is not None and not volume.control.group.is_active_active:
+                handed_over_at = self._attempted_at.get(volume.control.group, inf)
+                if time.monotonic() - handed_over_at >= STOP_BUSY_SECONDS:
+                    volume.unit.retrying_hosts = frozenset()
+
     def _set_rejected_paths(self, paths: Collection[tuple[LogicalUnit, ITNexus]]) -> None:
         """Answer exactly these paths with NOT READY. One whose host has lost its other path is served again."""
         for volume in self._volumes.values():
@@ -263,21 +284,18 @@ def _is_handed_over(group: PairGroup) -> bool:
     return not is_in_sync(group) and all(each.role is PairRole.S_VOL for each in group.replicas.members)
 
 
-def _should_hand_over(group: PairGroup, hosts: _GroupHosts, *, is_waiting: bool, has_movable_path: bool) -> bool:
-    """Return True if ``group`` is to be handed over before the sessions close.
-
-    ``is_waiting`` is True if the stop waits for a resync or for path checks. ``has_movable_path`` is True if a host of
-    any group will get NOT READY, which can take a few seconds more.
-    """
-    if not is_in_sync(group):
+def _is_due(group: PairGroup, hosts: _GroupHosts, wait: _Wait) -> bool:
+    """Return True if ``group`` is to be handed over now, while the sessions are open."""
+    if wait is _Wait.NONE or not is_in_sync(group):
         return False
 
     # No host notices the handover of an active/active group, unless the link fails afterwards.
-    has_hosts = bool(hosts.movable_paths or hosts.unmovable)
-    if group.is_active_active or not has_hosts:
-        return (is_waiting or has_movable_path) and not hosts.single_site
+    if group.is_active_active or not hosts.unmovable:
+        return not hosts.single_site
 
-    # An active/passive group is not served here after its handover, so its hosts need a working path to the peer.
+    # The handover of an active/passive group ends the service of its unmovable hosts, so it comes as late as is safe.
     if hosts.reconnecting:
         return False
-    return not hosts.single_site if is_waiting else bool(hosts.movable_paths)
+    if wait is _Wait.RESYNC:
+        return not hosts.single_site
+    return wait is _Wait.PATH_CHANGE and bool(hosts.movable_paths)

@@ -11,8 +11,9 @@ from storage_model.nexus import ITNexus
 
 MIN_INTERVAL_SECONDS = 2.0
 """The time within which a further TEST UNIT READY is a retry, and not a new check."""
-MAX_INTERVAL_SECONDS = 25.0
-"""The time after which a path no longer counts as checked. multipathd checks a healthy path every 20 s."""
+MAX_INTERVAL_SECONDS = 130.0
+"""The time after which a path no longer counts as checked. multipathd checks a healthy path every 20 s by default, but
+less often on a busy host or with a longer ``polling_interval``."""
 
 
 @dataclass(slots=True)

@@ -4,10 +4,12 @@ import asyncio
 import time
 from collections.abc import Callable, Collection
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 
 from storage_model.pair.timeouts import STOP_PATH_CHANGE_SECONDS, STOP_PATH_RETURN_SECONDS
+from target.array import departure
 from target.replication.replica import failover_state
 from tests.simulation.management.linux_host import CHECK_SECONDS, TEST_UNIT_READY, LinuxHost
 from tests.simulation.management.steps import GOOD_DATA, Scenario, fill, query
@@ -206,6 +208,28 @@ async def interrupt_wait_for_resync(mode: str, is_killed: bool, world: World) ->
     await asyncio.sleep(10)
     assert has_taken_over(world, "paris", "app")
     assert not plain.errors
+
+
+async def wait_long_for_resync(world: World) -> None:
+    await add_volumes(world, PASSIVE, "app", "bulk")
+    host = await start_host(world, "host", "app")
+    await world.must("pair throttle bulk 64K")
+    world.set_connected("berlin", "paris", is_connected=False)
+    await asyncio.sleep(10)
+    await fill(world, "bulk", GOOD_DATA)
+    world.set_connected("berlin", "paris", is_connected=True)
+    await world.must("pair wait app in-sync")
+
+    with patch.object(departure, "STOP_BUSY_SECONDS", 4):  # no throttle makes this resync outlast the real time
+        _ = begin_stop(world, "berlin")
+        await asyncio.sleep(2)
+        assert await host.send("berlin", "app", TEST_UNIT_READY) is None
+        await asyncio.sleep(4)
+        assert await host.send("berlin", "app", TEST_UNIT_READY) is False
+
+
+def test_busy_ends_so_that_a_multipath_host_without_checks_can_move(simulate: Simulate) -> None:
+    simulate(wait_long_for_resync)
 
 
 @pytest.mark.parametrize("is_killed", [True, False])
