@@ -172,7 +172,7 @@ async def test_promoted_vault_returns_to_two_protected_sites(installation: Sites
         await run("backup promote db --as drill")  # unlike the others, it is never flattened
         await run("volume set drill --active-active")
         assert (bergen.state / "drill.img").read_bytes() == data[0]
-        commands = await run(host_add)
+        commands = await run(f"{host_add} --script")
         assert wwid in commands and bergen.settings["portal"] in commands
         await wait_for_health(bergen, has_exactly(Kind.BACKUP_MISSING))
         await run(f"backup add shop {token} --every {RARELY}")
