@@ -283,6 +283,7 @@ async def test_owner_whose_commands_are_held_gives_up_both_resources(node: FakeK
     finally:
         is_repaired.set()
 
+    node.mounted.clear()
     assert await node.run("stop") == OK
     assert await node.run("start") == FAILED
     assert "with ocf:pairvol:challenge first" in node.exit_reason
