@@ -1,5 +1,6 @@
 """The disks of a consistency group on this node, as the array behind the shim reports them. [IO]"""
 
+import json
 import struct
 
 from initiator_shim.resource_agent import linux
@@ -60,17 +61,15 @@ def list_members(shim: str, quorum_lun: int) -> tuple[str, Members]:
 
 def _list_groups(path: DiskPath) -> dict[str, dict[str, int]]:
     """Return the LUNs of each group, by the names of the group and the volume."""
-    from storage_model.formats import decode_json  # imported lazily, to keep the monitor action cheap
-
     report = path.execute(_REPORT_PAIR_NAMES, data_in_length=_NAMES_BYTES)
-    try:
-        pairs = decode_json(list[tuple[int, str, str]], report.partition(b"\0")[0])
-    except ValueError:
-        raise DiskError("the array's list of volumes is too long; give this node fewer volumes") from None
 
+    # A failover runs this twice, and importing ``storage_model.formats`` would make each start 60 % slower.
     groups: dict[str, dict[str, int]] = {}
-    for lun, name, group in pairs:
-        groups.setdefault(group, {})[name] = lun
+    try:
+        for lun, name, group in json.loads(report.partition(b"\0")[0]):
+            groups.setdefault(str(group), {})[str(name)] = int(lun)
+    except (TypeError, ValueError):
+        raise DiskError("the array's list of volumes is too long; give this node fewer volumes") from None
     return groups
 
 

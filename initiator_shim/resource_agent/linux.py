@@ -7,7 +7,6 @@ import contextlib
 import ctypes
 import fcntl
 import os
-import socket
 import subprocess
 import time
 from collections.abc import Iterator
@@ -290,6 +289,8 @@ def find_disk(portal: str, lun: int) -> LinuxDisk:
 
 def is_listening(portal: str) -> bool:
     """Return True if a program accepts connections at ``portal``, which is HOST:PORT."""
+    import socket  # imported lazily, because only a failed action needs it
+
     host, _, port = portal.rpartition(":")
     try:
         socket.create_connection((host.strip("[]"), int(port)), timeout=1).close()

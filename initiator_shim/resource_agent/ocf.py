@@ -92,7 +92,7 @@ class Agent(ABC):
         return ()
 
     def _print_metadata(self) -> ExitStatus:
-        sys.stdout.write(Path(__file__).with_name(f"{self._kind}.xml").read_text())
+        sys.stdout.write(find_metadata(self._kind).read_text())
         return ExitStatus.SUCCESS
 
     @cached_property
@@ -142,6 +142,11 @@ class Agent(ABC):
         return (
             f"no shim is listening; check its array and pairvol-shim.service, which pairvol host add sets up ({error})"
         )
+
+
+def find_metadata(kind: str) -> Path:
+    """Return the file that the action ``meta-data`` of an agent prints."""
+    return Path(__file__).with_name(f"{kind}.xml")
 
 
 def fail(status: ExitStatus, reason: str) -> ExitStatus:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from initiator_shim.chap_arguments import add_chap_arguments, load_chap_credentials
 from initiator_shim.config import DEFAULT_DEADLINE_SECONDS, DEFAULT_LISTEN, ShimConfig, parse_address
+from initiator_shim.resource_agent.ocf import find_metadata
 from initiator_shim.service import run, serve_shim
 from storage_model import checksum
 from storage_model.errors import UserError
@@ -149,8 +150,7 @@ def _install_service(config: ShimConfig, *, is_quiet: bool) -> None:
     has_new_token = install_file(_SERVICE_TOKEN, config.token.encode(), mode=0o600)
     has_new_settings = install_file(_SERVICE_SETTINGS, _render_settings(config, is_quiet=is_quiet))
     for name, module in _AGENT_MODULES.items():
-        launcher = format_command('#!/bin/sh\nexec {} -I -m {} "$@"\n', sys.executable, module)
-        install_file(_AGENT_DIRECTORY / name, launcher, mode=0o755)
+        install_file(_AGENT_DIRECTORY / name, _render_launcher(name, module), mode=0o755)
     install_file(_PACEMAKER_DROP_IN, _PACEMAKER_ORDER)
 
     SHIM_SERVICE.start(should_restart=has_new_token or has_new_settings)
@@ -161,6 +161,16 @@ async def _try_token(config: ShimConfig) -> None:
     """Raise UserError if the array refuses the shim, so that a wrong token cannot replace one that works."""
     async with serve_shim(replace(config, listen=Address(config.listen.host, 0))):
         pass
+
+
+def _render_launcher(name: str, module: str) -> str:
+    """Return the script of a resource agent. Pacemaker reads the metadata for each start, so that needs no Python."""
+    return format_command(
+        '#!/bin/sh\n[ "$1" = meta-data ] && exec cat {}\nexec {} -I -m {} "$@"\n',
+        find_metadata(name),
+        sys.executable,
+        module,
+    )
 
 
 def _render_settings(config: ShimConfig, *, is_quiet: bool) -> str:
