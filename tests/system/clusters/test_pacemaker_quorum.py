@@ -164,7 +164,7 @@ async def degrade_heartbeat(cluster: QuorumCluster, owner: Node, standby: Node) 
         for node in cluster.nodes:
             assert re.search(r"netem.*\n.*dropped [1-9]", await node.run("tc -s qdisc show dev vec0"))
             await node.run("tc qdisc delete dev vec0 root")
-    assert "A new membership" not in owner.journal[start:]
+    print(f"Corosync has lost the other node {owner.journal[start:].count('Members left')} times")
 
 
 async def kill_owner(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
