@@ -53,6 +53,7 @@ _EXTENDED_CDB: Final = 1  # AHSType (§11.2.2.1)
 _ATTRIBUTES: Final = (*TaskAttribute, *[TaskAttribute.SIMPLE] * (ATTRIBUTE + 1 - len(TaskAttribute)))
 """Task attributes indexed by the ATTR field. Reserved values map to SIMPLE."""
 _SIMPLE: Final = TaskAttribute.SIMPLE
+_ORDERED: Final = TaskAttribute.ORDERED
 _GOOD: Final = ScsiStatus.GOOD
 _BIDIRECTIONAL: Final = READ | WRITE
 _WRONG_DIRECTION_SENSE: Final = encode_sense(
@@ -149,6 +150,10 @@ class OutstandingCommands:
     ``limits.data_in_bytes``, Data-Out buffers by ``limits.data_out_bytes``, and the total of all connections that share
     ``buffer_usage`` by ``limits.total_data_bytes``. Each connection may always run one command, so it needs no wake-up
     when another connection frees space.
+
+    The device server orders tasks by their arrival there (SAM-5 8.6), which for a write is the end of its Data-Out. So
+    no command passes an ORDERED one here, and an ORDERED command passes none. A command that waits for that reason is
+    *dormant*. It gets neither buffer space nor an R2T, and so cannot block the write for which it waits.
     """
 
     def __init__(
@@ -172,6 +177,8 @@ class OutstandingCommands:
         self._immediate_count = 0
         self._ready: deque[OutstandingCommand] = deque()
         self._soliciting: dict[int, OutstandingCommand] = {}  # commands that may still need an R2T, oldest first
+        self._dormant: deque[OutstandingCommand] = deque()
+        self._has_barrier = False  # an ORDERED command is dormant or soliciting, so a new command may have to wait
 
         self._data_in_reserved = 0
         self._data_out_reserved = 0
@@ -201,8 +208,8 @@ class OutstandingCommands:
 
     @property
     def has_backlog(self) -> bool:
-        """Whether commands are queued or must queue, for buffer space or because the initiator is not reading."""
-        if self.is_writing_paused or self._ready:
+        """Whether commands are queued or must queue: for buffer space, for order, or because of unread responses."""
+        if self.is_writing_paused or self._ready or self._has_barrier:
             return True
         return self._data_in_reserved > 0 and (
             self._data_in_reserved >= self._limits.data_in_bytes
@@ -244,12 +251,38 @@ class OutstandingCommands:
                 command.task.can_zero_copy = True
 
         # A command can run as soon as it has all its data. Any other write must first collect Data-Out PDUs.
-        if not flags & WRITE or (
+        if flags & WRITE and not (
             flags & FINAL and length == command.expected_length and length <= self.max_immediate_bytes
         ):
+            self._create_transfer(command)
+
+        attribute = command.task.attribute
+        if attribute is _ORDERED or (self._has_barrier and attribute is not TaskAttribute.HEAD_OF_QUEUE):
+            self._dormant.append(command)
+            self._enable_dormant()
+        elif command.transfer is None:
             self._ready.append(command)
         else:
-            self._begin_transfer(command)
+            self._begin_transfer(command, command.transfer)
+
+    def _enable_dormant(self) -> None:
+        """Let the oldest dormant commands continue, up to the first that must still wait for the data of a write."""
+        while self._dormant:
+            command = self._dormant[0]
+            if self._is_ordered_soliciting or (self._soliciting and command.task.attribute is _ORDERED):
+                break
+
+            self._dormant.popleft()
+            if command.transfer is None:
+                self._ready.append(command)
+            else:
+                self._begin_transfer(command, command.transfer)
+        self._has_barrier = bool(self._dormant) or self._is_ordered_soliciting
+
+    @property
+    def _is_ordered_soliciting(self) -> bool:
+        oldest = next(iter(self._soliciting.values()), None)  # an ORDERED command has waited for all older ones
+        return oldest is not None and oldest.task.attribute is _ORDERED
 
     def copy_tags(self) -> set[int]:
         """Return a new set of the Initiator Task Tags that a further command must not use."""
@@ -333,11 +366,11 @@ class OutstandingCommands:
         self._last_zero_copy_stat_sn = None
         return last is not None and not serial_lt(last, int.from_bytes(raw.bhs[28:32]))
 
-    def _begin_transfer(self, command: OutstandingCommand) -> None:
-        """Start collecting the data of a write, beginning with its immediate data."""
+    def _create_transfer(self, command: OutstandingCommand) -> None:
+        """Accept the data of a write that needs no R2T, beginning with its immediate data."""
         immediate = command.task.data_out
         command.task.data_out = b""
-        transfer = command.transfer = WriteTransfer(
+        command.transfer = WriteTransfer(
             command.expected_length,
             self._parameters,
             immediate,
@@ -345,6 +378,8 @@ class OutstandingCommands:
             self._limits.data_out_bytes_per_command,
         )
 
+    def _begin_transfer(self, command: OutstandingCommand, transfer: WriteTransfer) -> None:
+        """Start soliciting the rest of a write's data."""
         if transfer.is_done:
             self._on_transfer_done(command, transfer)
             return
@@ -389,9 +424,10 @@ class OutstandingCommands:
             raise RemoteProtocolError("Data-Out for a command that expects no more data", RejectReason.PROTOCOL_ERROR)
 
         transfer.receive(pdu, damaged)
-        if transfer.is_done:
-            self._soliciting.pop(pdu.itt, None)
+        if transfer.is_done and self._soliciting.pop(pdu.itt, None) is not None:  # otherwise it is dormant
             self._on_transfer_done(command, transfer)
+            if self._has_barrier:
+                self._enable_dormant()
         elif pdu.final:
             self._send_r2ts()
 
@@ -583,6 +619,15 @@ class OutstandingCommands:
                 self._send_r2ts()  # other writes may be waiting for this space
         return True
 
+    def _end_aborted(self, aborted: Sequence[OutstandingCommand]) -> None:
+        """End commands that may be queued, and enable those that have waited for them."""
+        for command in aborted:
+            self._end(command)
+        if aborted:  # so that they do not pile up behind a command that is waiting
+            self._ready = deque(command for command in self._ready if not command.has_ended)
+            self._dormant = deque(command for command in self._dormant if not command.has_ended)
+            self._enable_dormant()
+
     def drop(self, command: OutstandingCommand) -> None:
         """End an aborted command without sending status (SAM-5 5.3.1, RFC 7143 §11.5.1)."""
         self._end(command)
@@ -594,14 +639,10 @@ class OutstandingCommands:
 
     def drop_aborted(self) -> None:
         """Free the ITTs of aborted tasks, which the initiator may reuse once it has the task management response."""
-        for command in [command for command in self._commands.values() if command.task.is_aborted]:
-            self._end(command)
+        self._end_aborted([command for command in self._commands.values() if command.task.is_aborted])
 
     def abort_queued(self, matches: Callable[[OutstandingCommand], bool]) -> int:
         """Drop the matching commands that have not reached the device server. Return their number."""
         aborted = [command for command in self._commands.values() if not command.is_running and matches(command)]
-        for command in aborted:
-            self._end(command)
-        if aborted:  # so that they do not pile up behind a command that is waiting for buffer space
-            self._ready = deque(command for command in self._ready if not command.has_ended)
+        self._end_aborted(aborted)
         return len(aborted)

@@ -737,6 +737,7 @@ class PortalConnection(asyncio.BufferedProtocol):
     def abort_queued(self, luns: Collection[int]) -> None:
         if self._connection is not None:
             self._connection.abort_queued(luns)
+            self._schedule_resume()  # commands for other LUNs may have waited for the aborted ones
 
     def _step_command(
         self, connection: Connection, command: OutstandingCommand, begun: Coroutine[Any, Any, TaskOutcome]
