@@ -434,6 +434,7 @@ class OutstandingCommands:
     def _send_r2ts(self) -> None:
         """Send all R2Ts that the buffer limits allow, oldest command first."""
         limit = self._limits.data_out_bytes
+        is_full = False
         for itt, command in self._soliciting.items():
             transfer = command.transfer
             assert transfer is not None
@@ -443,11 +444,13 @@ class OutstandingCommands:
             # space.
             if not transfer.is_buffer_reserved and transfer.needs_r2t:
                 length = transfer.expected_length
-                if self._data_out_reserved and (
-                    self._data_out_reserved + length > limit
-                    or self._buffer_usage.used_bytes + length > self._limits.total_data_bytes
-                ):
-                    return
+                if self._data_out_reserved and not is_full:
+                    is_full = (
+                        self._data_out_reserved + length > limit
+                        or self._buffer_usage.used_bytes + length > self._limits.total_data_bytes
+                    )
+                if is_full:
+                    continue  # a later short write has its buffer already, and frees it only if it gets its R2T
                 self._reserve_buffer(transfer)
 
             while transfer.needs_r2t:
