@@ -23,7 +23,7 @@ from storage_model.errors import RemoteProtocolError
 from storage_model.nexus import ITNexus
 from storage_model.standards.iscsi_codes import RESERVED_TAG, LoginStatus, Opcode, RejectReason, Stage, lun_from_bytes
 from storage_model.standards.iscsi_stream import RawPdu, encode_pdu
-from storage_model.standards.scsi_cdb import OperationCode
+from storage_model.standards.scsi_cdb import RESERVE_OPCODES
 from storage_model.volume import Buffer
 
 MAX_BACKLOG_BYTES = 1 << 20  # array data queued behind a held response; above this, reading pauses
@@ -33,7 +33,6 @@ _PROTOCOL_ERROR = RejectReason.PROTOCOL_ERROR
 # SAM-5 5.3.1
 _GOOD = 0x00
 _RESERVATION_CONFLICT = 0x18
-_RESERVE_OPCODES = frozenset((OperationCode.RESERVE_6, OperationCode.RESERVE_10))
 # Flags in byte 1 of a header
 _FINAL_BIT = 0x80
 _STATUS_BIT = 0x01  # Data-In
@@ -250,7 +249,7 @@ class Relay:
 
     def _track_command(self, raw: RawPdu) -> None:
         """Track RESERVE(6) and RESERVE(10) commands by task tag (steps 110 and 111 of Figure 5)."""
-        if raw.bhs[32] in _RESERVE_OPCODES:
+        if raw.bhs[32] in RESERVE_OPCODES:
             if len(self._reserves) >= MAX_PENDING_RESERVES:
                 raise RemoteProtocolError("too many RESERVE commands in flight", RejectReason.TASK_IN_PROGRESS)
             self._reserves[raw.itt] = _PendingReserve(raw.itt, lun_from_bytes(raw.bhs[8:16]))
@@ -408,7 +407,7 @@ class Relay:
             scanner.begin_full_feature_phase(
                 rules,
                 self._reserves,
-                _RESERVE_OPCODES,
+                RESERVE_OPCODES,
                 header_digest=self._login.header_digest,
                 data_digest=self._login.data_digest,
                 max_data_segment_length=MAX_RECV_DATA_SEGMENT_LENGTH,

@@ -80,6 +80,9 @@ class OperationCode(IntEnum):
     PAIR_CONTROL_OUT = 0xC1
 
 
+RESERVE_OPCODES = frozenset((OperationCode.RESERVE_6, OperationCode.RESERVE_10))
+
+
 class ServiceActionIn16(IntEnum):
     """SERVICE ACTION IN(16), byte 1 bits 4:0 (SBC-3 5.1)."""
 

@@ -33,6 +33,7 @@ from storage_model.standards.iscsi_pdu import (
     TextResponsePdu,
 )
 from storage_model.standards.iscsi_stream import PduStream, RawPdu
+from storage_model.standards.scsi_cdb import RESERVE_OPCODES
 from storage_model.standards.scsi_task import TaskFunctionResponse
 from storage_model.volume import Buffer
 from target.iscsi.access import AccessControl
@@ -465,10 +466,13 @@ class Connection:
             self._end_with(self._login_phase.reject(status, reason))
 
     def complete(self, command: OutstandingCommand, outcome: TaskOutcome) -> None:
-        """Send the command's data and status. An aborted command gets no SCSI Response (§4.2.3.3)."""
+        """Send the command's data and status. An aborted command normally gets no SCSI Response (§4.2.3.3)."""
         assert self._tasks is not None
         if command.task.is_aborted or self.phase is not _FULL_FEATURE:
-            self._tasks.drop(command)
+            if command.task.abort_outcome is not None and self.phase is _FULL_FEATURE:
+                self._tasks.complete(command, command.task.abort_outcome)
+            else:
+                self._tasks.drop(command)
         elif type(outcome) is InjectedOutcome:
             with self._outgoing.falsifying(outcome.bad_digest):
                 self._tasks.complete(command, outcome)
@@ -487,10 +491,11 @@ class Connection:
     def abort_queued(self, luns: Collection[int]) -> None:
         """Abort this connection's commands for ``luns`` that have not reached the device server yet.
 
-        Called when a request from another I_T nexus, such as a reset, aborts this session's commands.
+        Called when a request from another I_T nexus, such as a reset, aborts this session's commands. A RESERVE
+        stays, and so follows that request, because the owner of a quorum disk needs an answer within seconds.
         """
         if self._tasks is not None:
-            self._tasks.abort_queued(lambda command: command.lun in luns)
+            self._tasks.abort_queued(lambda command: command.lun in luns and command.task.cdb[0] not in RESERVE_OPCODES)
 
     def complete_task_management(self, itt: int, response: TaskFunctionResponse) -> None:
         self._task_management.complete(itt)

@@ -642,7 +642,8 @@ class OutstandingCommands:
 
     def drop_aborted(self) -> None:
         """Free the ITTs of aborted tasks, which the initiator may reuse once it has the task management response."""
-        self._end_aborted([command for command in self._commands.values() if command.task.is_aborted])
+        aborted = [command for command in self._commands.values() if command.task.is_aborted]
+        self._end_aborted([command for command in aborted if command.task.abort_outcome is None])
 
     def abort_queued(self, matches: Callable[[OutstandingCommand], bool]) -> int:
         """Drop the matching commands that have not reached the device server. Return their number."""

@@ -180,7 +180,9 @@ class TracedConnection(PortalConnection):
         self, history: RequestHistory, record: RequestRecord, task: ScsiTask, outcome: TaskOutcome
     ) -> TaskOutcome:
         is_unknown = outcome.status is OUTCOME_UNKNOWN and not isinstance(outcome, InjectedOutcome)
-        if task.is_aborted or is_unknown:
+        if task.abort_outcome is not None:
+            history.end(record, task.abort_outcome.status, task.abort_outcome.sense)
+        elif task.is_aborted or is_unknown:
             history.end(record, None)
         else:
             history.end(record, outcome.status, outcome.sense)

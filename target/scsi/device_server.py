@@ -23,7 +23,7 @@ from storage_model.protocol.unit_frames import UnitChange
 from storage_model.shell import format_command
 from storage_model.site_names import SiteNames
 from storage_model.standards import scsi_pages as pages
-from storage_model.standards.scsi_cdb import OperationCode
+from storage_model.standards.scsi_cdb import RESERVE_OPCODES, OperationCode
 from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, encode_sense
 from storage_model.standards.scsi_target_port_groups import AccessState, StatusCode
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction, TaskFunctionResponse
@@ -611,7 +611,7 @@ class DeviceServer:
                 # A cold reset would also end sessions that use LUs hidden from this nexus (RFC 7143 §11.5.1).
                 return TaskFunctionResponse.AUTHORIZATION_FAILED
             units = list(self.visible_units(nexus).values())
-            return await self._reset_with_peers(units, AscAscq.SCSI_BUS_RESET_OCCURRED)
+            return await self._reset_with_peers(nexus, units, AscAscq.SCSI_BUS_RESET_OCCURRED)
 
         if function is TaskFunction.TASK_REASSIGN:
             return TaskFunctionResponse.REASSIGN_NOT_SUPPORTED
@@ -622,7 +622,7 @@ class DeviceServer:
         if unit is None or nexus in unit.stale_nexuses:
             return TaskFunctionResponse.LUN_DOES_NOT_EXIST
         if function is TaskFunction.LOGICAL_UNIT_RESET:
-            return await self._reset_with_peers([unit], AscAscq.BUS_DEVICE_RESET_FUNCTION_OCCURRED)
+            return await self._reset_with_peers(nexus, [unit], AscAscq.BUS_DEVICE_RESET_FUNCTION_OCCURRED)
 
         if function is TaskFunction.ABORT_TASK:
             task = unit.tasks.find(nexus, referenced_tag)
@@ -632,7 +632,7 @@ class DeviceServer:
         elif function is TaskFunction.ABORT_TASK_SET:
             await _abort_and_wait(unit, unit.tasks.find_by_nexus(nexus))
         elif function is TaskFunction.CLEAR_TASK_SET:
-            cleared_nexuses = await _clear_task_set(unit)
+            cleared_nexuses = await _clear_task_set(unit, nexus, AscAscq.COMMANDS_CLEARED_BY_ANOTHER_INITIATOR)
             for other in cleared_nexuses - {nexus}:
                 # With TAS 0, aborted tasks get no status, so other nexuses get a unit attention (SAM-5 5.6).
                 unit.unit_attentions.establish(AscAscq.COMMANDS_CLEARED_BY_ANOTHER_INITIATOR, only=other)
@@ -648,11 +648,13 @@ class DeviceServer:
         one_unit = function in (TaskFunction.CLEAR_TASK_SET, TaskFunction.LOGICAL_UNIT_RESET)
         return {lun} if one_unit and lun in visible and nexus not in visible[lun].stale_nexuses else ()
 
-    async def _reset_with_peers(self, units: Sequence[LogicalUnit], condition: AscAscq) -> TaskFunctionResponse:
+    async def _reset_with_peers(
+        self, sender: ITNexus, units: Sequence[LogicalUnit], condition: AscAscq
+    ) -> TaskFunctionResponse:
         """Reset logical units locally and at the other arrays that export them. Return REJECTED if that fails."""
         replications = []
         for lu in units:
-            await self.reset(lu, condition)
+            await self.reset(lu, condition, sender)
             if lu.coordinator is not None:  # start before the next LU, so that a later RESERVE is not cleared
                 replications.append(create_task(lu.coordinator.replicate_unit_change(UnitChange(reset=condition))))
 
@@ -662,9 +664,9 @@ class DeviceServer:
             return TaskFunctionResponse.REJECTED
         return TaskFunctionResponse.COMPLETE
 
-    async def reset(self, lu: LogicalUnit, condition: AscAscq) -> None:
+    async def reset(self, lu: LogicalUnit, condition: AscAscq, sender: ITNexus | None = None) -> None:
         """Reset an LU at this array only. The SCSI-2 reservation is cleared after the aborted tasks have ended."""
-        await _clear_task_set(lu)
+        await _clear_task_set(lu, sender, condition)
         lu.reset(condition)
 
     def nexus_established(self, nexus: ITNexus, mask: LunMask | None = None) -> None:
@@ -838,13 +840,21 @@ async def _abort_and_wait(lu: LogicalUnit, tasks: list[ScsiTask]) -> set[ITNexus
     return nexuses
 
 
-async def _clear_task_set(lu: LogicalUnit) -> set[ITNexus]:
-    """End the tasks of all nexuses, and return the nexuses whose tasks were aborted.
+async def _clear_task_set(lu: LogicalUnit, sender: ITNexus | None, condition: AscAscq) -> set[ITNexus]:
+    """End the tasks of all nexuses for a request of ``sender``, and return the nexuses whose tasks were aborted.
+
+    Another host's RESERVE of a quorum disk fails with the unit attention ``condition``. Without a status, the owner
+    would wait for its timeout, and lose the disk meanwhile.
 
     Pair control completes instead, unless an injected fault may hold it. An abort would not stop it, but only suppress
     its status, so a challenger's reset would make the winner's shim time out and withdraw a claim that has committed.
     """
     tasks = lu.tasks.all()
+    if lu.pair is not None and lu.pair.is_quorum:
+        for task in tasks:
+            if task.cdb[0] in RESERVE_OPCODES and task.nexus != sender and not task.is_aborted:
+                task.abort_outcome = build_check_condition(CheckCondition(SenseKey.UNIT_ATTENTION, condition), lu)
+
     nexuses = abort([task for task in tasks if task.faults or task.cdb[0] not in _PAIR_CONTROL])
     await _wait_until_ended(lu, tasks)
     return nexuses

@@ -34,6 +34,8 @@ class ScsiTask:
     is_aborted: bool = field(default=False, init=False)
     on_abort: Callable[[], None] | None = field(default=None, init=False)
     """Callback invoked when the task is aborted, so that a command can interrupt a long wait."""
+    abort_outcome: "TaskOutcome | None" = field(default=None, init=False)
+    """The status that the initiator gets although the task is aborted. Normally it gets none."""
     peer_heartbeat: int | None = field(default=None, init=False)
     """The number of the latest heartbeat from the peer array when this command's host last proved to use this path.
 

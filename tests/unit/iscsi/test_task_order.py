@@ -87,3 +87,11 @@ def test_all_commands_start_in_order_with_space_for_one_long_write(
     for tag, (attribute, _) in enumerate(commands):
         if attribute is ORDERED:
             assert sorted(started[: started.index(tag)]) == list(range(tag))
+
+
+def test_queued_reserve_follows_the_reset_of_another_session() -> None:
+    driver = log_in()
+    driver.send(driver.write(1, LONG, attribute=ORDERED), driver.command(2, cdb=bytes.fromhex("16").ljust(16, b"\0")))
+    driver.connection.abort_queued([0])
+    driver.send()
+    assert list_started(driver) == [2]
