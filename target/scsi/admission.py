@@ -9,7 +9,7 @@ runs it once per batch. The order follows the status precedence of SAM-5 5.3.3 a
 4. The replica of a paired LU is current, unless the command only describes the LU or manages its pair.
 5. No forbidden CDB bit is set.
 6. The medium is ready and, for a write, not write-protected.
-7. The pair or gateway of the LU allows the access.
+7. The pair or gateway of the LU allows the access. Only its owner may write to a quorum disk, or change its LU.
 
 RESERVATION CONFLICT and DATA PROTECT are *final*: hosts do not retry them on another path. The device server reports
 them for a paired LU only after the pair has confirmed that this path works.
@@ -21,7 +21,8 @@ from typing import Final
 
 from storage_model.errors import CheckCondition
 from storage_model.nexus import ITNexus
-from storage_model.standards.scsi_cdb import MaintenanceOut, OperationCode
+from storage_model.reservations.unit import Exclusion
+from storage_model.standards.scsi_cdb import RESERVE_OPCODES, MaintenanceOut, OperationCode
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import VolumeError
@@ -57,10 +58,23 @@ def _runs_on_any_replica(row: CommandRow) -> bool:
     )
 
 
+def _changes_unit(row: CommandRow) -> bool:
+    """Return True for a command such as MODE SELECT, which can change the LU without accessing the medium.
+
+    A challenger needs RESERVE, EXTENDED COPY checks its own destination, and port groups belong to the whole array.
+    """
+    if row.touches_medium or row.operation_code in RESERVE_OPCODES:
+        return False
+    if row.operation_code in (OperationCode.EXTENDED_COPY, OperationCode.MAINTENANCE_OUT):
+        return False
+    return row.reservation_rule in (ReservationRule.WRITE, ReservationRule.START, ReservationRule.ALLOW_REMOVAL)
+
+
 _ANY_REPLICA: Final = frozenset(
     (row.operation_code, row.service_action) for row in COMMAND_ROWS if _runs_on_any_replica(row)
 )
 _ON_DEPARTING_PATH: Final = _ANY_REPLICA - {(OperationCode.TEST_UNIT_READY, None)}
+_CHANGES_UNIT: Final = frozenset(row.operation_code for row in COMMAND_ROWS if _changes_unit(row))
 _PORT_UNAVAILABLE: Final = AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_UNAVAILABLE_STATE
 
 
@@ -122,8 +136,14 @@ class Admission:
                 raise CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
 
         # Last, because a write that gets this far may make its host the owner of a quorum volume.
-        if coordinator is not None and row.touches_medium and nexus is not PEER_NEXUS:
+        if coordinator is None or nexus is PEER_NEXUS:
+            return _GOOD
+        if row.touches_medium:
             return coordinator.access_status(nexus, writes=row.writes)
+
+        # The owner's RESERVE holds only at its own array and until a reset, but a STOP would reach it from anywhere.
+        if lu.pair is not None and row.operation_code in _CHANGES_UNIT and is_conflict(Exclusion.EVERYTHING, row, cdb):
+            return lu.pair.owner_status(nexus)
         return _GOOD
 
     def admits(self, lu: LogicalUnit, nexus: ITNexus, row: CommandRow) -> bool:

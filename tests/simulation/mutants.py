@@ -565,7 +565,7 @@ MUTANTS = {
         ),
     ),
     "quorum-open-to-all": Mutant(
-        (host_access, "_quorum_write_status", _open_to_all),
+        (host_access, "owner_status", _open_to_all),
         caught_by=DirectedTest(
             "tests/unit/replication/replica/test_owner_nexus.py",
             "test_second_login_with_same_name_is_not_owner_while_owner_is_logged_in",

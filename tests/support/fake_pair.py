@@ -33,6 +33,9 @@ class FakePair:
     async def on_reserve(self, nexus: Any) -> None:
         pass
 
+    def owner_status(self, nexus: Any) -> ScsiStatus:
+        return ScsiStatus.GOOD
+
     def is_acting_owner(self, nexus: Any) -> bool:
         return False
 

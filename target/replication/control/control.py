@@ -376,6 +376,10 @@ class PairControl:
         if nexus == self.replica.owner.current:
             self.quorum_owner.arming.challenge()
 
+    def owner_status(self, nexus: ITNexus) -> ScsiStatus:
+        """Return GOOD, unless the LU is an active/passive quorum disk that another session owns or may own."""
+        return host_access.owner_status(self.replica, nexus) if self.replica.identity.is_won_by_claim else _GOOD
+
     def is_acting_owner(self, nexus: ITNexus) -> bool:
         """Return True if ``nexus`` is the one session that acts for the owner of an active/passive quorum disk."""
         return self.quorum_owner.is_acting_owner(nexus)

@@ -191,7 +191,7 @@ def access_status(replica: Replica, nexus: ITNexus, *, writes: bool) -> ScsiStat
     1). Raises CheckCondition or VolumeError if an S-VOL rejects the command. :func:`check_current` must have passed.
     """
     if writes and replica.identity.is_won_by_claim:
-        status = _quorum_write_status(replica, nexus)
+        status = owner_status(replica, nexus)
         if status is not _GOOD:
             return status
 
@@ -277,7 +277,8 @@ def write_rejection(replica: Replica) -> CheckCondition:
     return CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
 
 
-def _quorum_write_status(replica: Replica, nexus: ITNexus) -> ScsiStatus:
+def owner_status(replica: Replica, nexus: ITNexus) -> ScsiStatus:
+    """Return GOOD if ``nexus`` may change an active/passive quorum disk, and otherwise BUSY or RESERVATION CONFLICT."""
     if replica.record.is_owner_in_doubt:
         return ScsiStatus.RESERVATION_CONFLICT
     return _GOOD if replica.record.committed.owner is None else replica.owner.write_status(nexus)

@@ -297,6 +297,10 @@ class PairCoordinator(UnitCoordinator, Protocol):
         """Hold the RESERVE of an active/passive quorum disk until any tiebreak is decided."""
         ...
 
+    def owner_status(self, nexus: ITNexus) -> ScsiStatus:
+        """Return GOOD, unless the LU is an active/passive quorum disk that another session owns or may own."""
+        ...
+
     def is_acting_owner(self, nexus: ITNexus) -> bool:
         """Return True if ``nexus`` is the one session that acts for the owner of an active/passive quorum disk."""
         ...

@@ -13,6 +13,17 @@ pytestmark = pytest.mark.slow
 
 RESERVE = "16 00 00 00 00 00"
 RESET_OCCURRED = "6/29/03"
+START = "1b 00 00 00 01 00"
+CHANGES_OF_THE_UNIT = {
+    "STOP": "1b 00 00 00 00 00",
+    "PREVENT MEDIUM REMOVAL": "1e 00 00 00 01 00",
+    "SEND DIAGNOSTIC": "1d 04 00 00 00 00",
+    "WRITE BUFFER": "3b 02 00 000000 000000 00",
+    "LOG SELECT": "4c 02 40 00 000000 0000 00",
+    "FORMAT UNIT": "04 00 00 00 00 00",
+    "SANITIZE": "48 02 0000000000 0000 00",
+    "UNMAP": "42 00 0000000000 0000 00",
+}
 
 
 @pytest.fixture(scope="module", params=["active/passive", "active/active"])
@@ -52,3 +63,31 @@ def test_renewal_that_a_reset_aborts_gets_the_unit_attention(quorum: tuple[TwoSi
     assert renewal.result().is_good  # the device has repeated it
     assert next(each for each in sites.a.commands if each.name == "RESERVE(6)").sense == RESET_OCCURRED
     assert challenger.send(RESERVE).status is ScsiStatus.RESERVATION_CONFLICT
+
+
+def change_mode_page(device: Device, select: str) -> ScsiStatus:
+    """Set software write protection, with the MODE SELECT whose CDB is ``select``."""
+    header = bytes(4 if select.startswith("15") else 8)
+    return device.send(select, write=header + bytes.fromhex("0a0a 0000 08") + bytes(7)).status
+
+
+@pytest.mark.parametrize("site_name", ["a", "b"])
+@pytest.mark.parametrize("has_reset", [False, True])
+def test_only_the_owner_changes_the_unit(
+    quorum: tuple[TwoSites, int], owner: Device, site_name: str, has_reset: bool
+) -> None:
+    sites, lun = quorum
+    loser = getattr(sites, site_name).host(lun, name=f"loser-{site_name}")
+    if has_reset:
+        loser.reset()
+
+    statuses = {name: loser.send(cdb).status for name, cdb in CHANGES_OF_THE_UNIT.items()}
+    statuses["MODE SELECT(6)"] = change_mode_page(loser, "15 10 00 00 10 00")
+    statuses["MODE SELECT(10)"] = change_mode_page(loser, "55 10 0000000000 0014 00")
+    assert statuses == dict.fromkeys(statuses, ScsiStatus.RESERVATION_CONFLICT)
+    assert loser.send(START).is_good
+
+    assert owner.send(RESERVE).is_good
+    assert owner.send("2a 00 00000000 00 0001 00", write=bytes(512)).is_good
+    assert owner.send(CHANGES_OF_THE_UNIT["STOP"]).is_good
+    assert owner.send(START).is_good
