@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from dataclasses import replace
 
 import pytest
 
@@ -9,6 +10,7 @@ from storage_model.pair.states import PairVerb
 from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_cdb import FUA
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
+from target.replication.link.send_window import MIN_WINDOW_BYTES, SendWindow
 from target.replication.replica.disk_health import DiskWatchdog
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.support.two_sites.array import BLOCK, Site, block
@@ -26,6 +28,8 @@ SITES = pytest.mark.parametrize("name", ["a", "b"])
 async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ActiveActive]:
     monkeypatch.setattr(DiskWatchdog, "tick", lambda self: None)  # a stall lasts until the test ends it
     pair = ActiveActive()
+    for site in (pair.a, pair.b):
+        site.identity = replace(site.identity, has_atomic_writes=True)
     pair.configure("quiet", active_active=True)
     pair.enable_fast_path()
     async with pair:
@@ -85,6 +89,31 @@ async def test_long_write_is_divided_only_after_a_short_command_to_another_volum
     for _ in range(16):
         await count_pieces(pair, site)
     assert await count_pieces(pair, site) == 1
+
+
+@SITES
+@pytest.mark.parametrize("command", ["WRITE", "WRITE ATOMIC", "COMPARE AND WRITE"])
+async def test_atomic_commands_cross_a_slow_link_whole(pair: ActiveActive, name: str, command: str) -> None:
+    site = pair.site(name)
+    count = 255 if command == "COMPARE AND WRITE" else COUNT
+    data = b"".join(block(f"new {number}") for number in range(count))
+    cdb, data_out = {
+        "WRITE": (make_cdb().hex(), data),
+        "WRITE ATOMIC": (f"9c00{0:016x}0000{count:04x}0000", data),
+        "COMPARE AND WRITE": (f"8900{0:016x}000000{count:02x}0000", bytes(len(data)) + data),
+    }[command]
+
+    await read_neighbour(site)
+    for each in (pair.a, pair.b):
+        window = SendWindow()
+        window.piece_bytes = MIN_WINDOW_BYTES
+        each.array.link.scheduler.set_window(window)
+    pair.wire.delivered.clear()
+    assert (await execute(site, cdb, data_out)).status is GOOD
+
+    payloads = [bytes(frame.payload) for frame in pair.wire.delivered]
+    is_whole = [data in payload for payload in payloads if data[:BLOCK] in payload]
+    assert set(is_whole) == {command != "WRITE"}
 
 
 @SITES
