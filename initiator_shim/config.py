@@ -1,6 +1,7 @@
 """The shim's settings, and parsers for addresses and iSCSI URLs."""
 
 from dataclasses import dataclass
+from enum import Enum, auto
 from urllib.parse import urlsplit
 
 from initiator_shim.initiator.chap import ChapCredentials
@@ -14,6 +15,15 @@ from storage_model.protocol.pair_cdb import SHIM_INITIATOR_NAME, name_shim
 DEFAULT_LISTEN = Address("127.0.0.1", 3261)
 DEFAULT_DEADLINE_SECONDS = 3.0
 DEADLINE_RANGE_SECONDS = (0.1, 60.0)
+
+
+class TraceLevel(Enum):
+    """The lines of a shim's trace."""
+
+    OFF = auto()
+    ANSWERS = auto()
+    """Only the answer to each arbitrated RESERVE, because the array's trace in the same log has the other steps."""
+    STEPS = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +45,10 @@ class ShimConfig:
     """The shim address to give to hosts behind NAT. If None, each host gets the local address of its connection."""
     token: ShimToken | None = None
     """The token of the one host that the shim serves. Without one, the shim needs a hand-written access rule."""
+    trace: TraceLevel = TraceLevel.OFF
+    remote_source: str | None = None
+    """The address from which the shim relays other machines to an array on loopback, whose rules could not tell them
+    from local hosts otherwise."""
 
     @classmethod
     def from_token(cls, token: ShimToken, listen: Address = DEFAULT_LISTEN) -> "ShimConfig":

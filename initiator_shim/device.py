@@ -20,12 +20,16 @@ from pyscsi.pyscsi.scsi_sense import SCSICheckCondition
 from initiator_shim.config import parse_unit_url
 from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
+from initiator_shim.initiator.logical_units import read_relative_target_port
 from initiator_shim.initiator.session_errors import CommandRejected, SessionLost
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import DEFAULT_INITIATOR_NAME, IscsiSession
 from storage_model.errors import UserError
+from storage_model.nexus import ITNexus
 from storage_model.options.secret import make_secret
+from storage_model.pair.states import REFUSALS_BY_SENSE, Refusal
 from storage_model.process.loop_thread import LoopThread
+from storage_model.protocol.pair_cdb import PAIR_CONTROL_OUT
 from storage_model.standards.iscsi_pdu import Pdu
 from storage_model.standards.iscsi_stream import encode_pdu
 from storage_model.standards.scsi_cdb import cdb_length
@@ -84,6 +88,12 @@ class CheckCondition(SCSICheckCondition):
     def __init__(self, sense: bytes) -> None:
         super().__init__(bytearray(_convert_to_fixed_format(sense)))
         self.sense = bytearray(sense)
+
+    @property
+    def refusal(self) -> Refusal | None:
+        """The reason for which a pairvol array has refused a pair command, or None for any other sense code."""
+        sense = decode_sense(_convert_to_fixed_format(bytes(self.sense)))
+        return REFUSALS_BY_SENSE.get((sense.sense_key, sense.asc_ascq))
 
     def __str__(self) -> str:
         try:
@@ -249,7 +259,10 @@ class Device:
             cmd.raw_sense_data = bytearray(outcome.sense)
 
         if outcome.status == ScsiStatus.CHECK_CONDITION:
-            raise CheckCondition(outcome.sense)
+            error = CheckCondition(outcome.sense)
+            if cmd.cdb[0] == PAIR_CONTROL_OUT and error.refusal is not None:
+                error.add_note(f"The array has refused the pair command: {error.refusal.text}.")
+            raise error
         if outcome.status == ScsiStatus.RESERVATION_CONFLICT:
             raise ReservationConflict
         if outcome.status != ScsiStatus.GOOD:
@@ -271,6 +284,11 @@ class Device:
         response = self.task_management(TaskFunction.LOGICAL_UNIT_RESET)
         if response is not TaskFunctionResponse.COMPLETE:
             raise CommandRejected(f"LOGICAL UNIT RESET failed: {response.name.replace('_', ' ')}")
+
+    def read_nexus(self) -> ITNexus:
+        """Return this session's I_T nexus, for the ``claim`` of a pair command. Sends INQUIRY. Raises SessionError."""
+        port = self._thread.run(read_relative_target_port(self._session, self._lun))
+        return ITNexus(self.initiator_name, self.isid, port or 1)
 
     def ping(self, timeout: float | None = None) -> None:
         """Send a NOP-Out and wait for the reply. Raises CommandTimeout or SessionLost.

@@ -9,7 +9,7 @@ from initiator_shim.initiator.command_executor import CommandExecutor, execute_w
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from storage_model.formats import Message
-from storage_model.pair.states import Refusal
+from storage_model.pair.states import REFUSALS_BY_SENSE
 from storage_model.protocol.pair_cdb import (
     MAX_REPORT_BYTES,
     PairControlOut,
@@ -26,7 +26,6 @@ from storage_model.standards.scsi_sense_codes import format_sense
 from storage_model.standards.scsi_task import ScsiStatus
 
 STATUS_LENGTH_BYTES = 4096
-_REFUSALS = {(refusal.sense_key, refusal.asc_ascq): refusal for refusal in Refusal}
 _DISK_ERROR = "I/O to the array's state directory or to the volume failed; the array's log has the cause"
 _OTHER_VERSION = "the target does not support this command; check that it is a pairvol array of the same version"
 _EXPLANATIONS: dict[int, str] = {
@@ -59,7 +58,7 @@ class PairCommandFailed(SessionError):
     def __init__(self, status: int, sense: SenseData | None) -> None:
         self.status = status
         self.sense = sense
-        self.refusal = None if sense is None else _REFUSALS.get((sense.sense_key, sense.asc_ascq))
+        self.refusal = None if sense is None else REFUSALS_BY_SENSE.get((sense.sense_key, sense.asc_ascq))
         super().__init__(self.refusal.text if self.refusal else _describe_status(status, sense))
 
     def describe(self, sites: SiteNames) -> str:

@@ -5,18 +5,21 @@ import logging
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, NamedTuple
 
 from initiator_shim.arbitration import Decision, arbitrate, describe_decision, withdraw_claim
+from initiator_shim.config import TraceLevel
 from initiator_shim.control_session import ControlSession
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import describe_os_error, parse_redirection
 from initiator_shim.relay.connection import RelayedConnection
-from initiator_shim.relay.relay import ArbitrationNeeded, LoginStarted, Redirected
+from initiator_shim.relay.relay import ArbitrationNeeded, Event, LoginStarted, Redirected, ReserveRefused, ResetSent
 from initiator_shim.relay.splice import SplicePipe
+from initiator_shim.tracing import ShimTrace
 from storage_model.errors import PairvolError, UserError, fix_for_listening
 from storage_model.nexus import ITNexus, normalise_name
-from storage_model.options.address import Address
+from storage_model.options.address import Address, is_loopback
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
 from storage_model.process.input_throttle import InputThrottle
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
@@ -79,7 +82,7 @@ class ShimPortal:
 
     ``advertise`` is the address given to hosts; if it is None, the local address of each connection is used.
     ``served_host`` is the initiator name of the shim's own host, or "" if the shim has no token. ``deadline`` is the
-    time limit of one RESERVE, in seconds.
+    time limit of one RESERVE, in seconds. ``trace`` and ``remote_source`` are those of ``ShimConfig``.
     """
 
     def __init__(
@@ -91,6 +94,8 @@ class ShimPortal:
         on_decision: DecisionListener | None = None,
         advertise: Address | None = None,
         served_host: str = "",
+        trace: TraceLevel = TraceLevel.OFF,
+        remote_source: str | None = None,
     ) -> None:
         self._array = array
         self._deadline = deadline
@@ -99,6 +104,8 @@ class ShimPortal:
         self._on_decision = on_decision
         self._advertise = advertise
         self._served_host = served_host
+        self.trace = ShimTrace(trace)
+        self._remote_source = remote_source
 
         self.receive_buffer = memoryview(bytearray(RECEIVE_BUFFER_BYTES))  # shared by all connections
         self._splice_pipe: SplicePipe | None = None
@@ -120,12 +127,12 @@ class ShimPortal:
         self._withdrawals: set[_ClaimKey] = set()  # the lost claims whose WITHDRAW is being retried
         self._redirects: dict[str, _Redirect] = {}  # by initiator name
 
-    async def listen(self, address: Address) -> Address:
-        """Start accepting connections, and return the bound address and port. Raises UserError on failure."""
+    async def listen(self, address: Address, option: str = "--listen") -> Address:
+        """Start accepting connections, and return the bound address. Raises UserError, which names ``option``."""
         try:
             self._server = await listen(self._accept, address.host, address.port)
         except OSError as error:
-            raise UserError(f"--listen {address}: {describe_os_error(error)}", fix=fix_for_listening(error)) from None
+            raise UserError(f"{option} {address}: {describe_os_error(error)}", fix=fix_for_listening(error)) from None
         host, port = self._server.sockets[0].getsockname()[:2]
         return Address(host, port)
 
@@ -184,7 +191,7 @@ class ShimPortal:
         self._connections.discard(connection)
         self._limits.release(connection.host, connection)
 
-    def handle(self, connection: RelayedConnection, event: LoginStarted | Redirected | ArbitrationNeeded) -> None:
+    def handle(self, connection: RelayedConnection, event: Event) -> None:
         match event:
             case LoginStarted():
                 self._spawn(self._on_login_started(connection, event))
@@ -192,6 +199,10 @@ class ShimPortal:
                 self._on_redirected(event)
             case ArbitrationNeeded():
                 self._spawn(self._arbitrate(connection, event))
+            case ReserveRefused(lun, status, sense):
+                self.trace.on_refused(connection.relay.initiator_name, lun, status, sense)
+            case ResetSent(function, lun):
+                self.trace.on_reset(connection.relay.initiator_name, function, lun)
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(coroutine)
@@ -209,8 +220,9 @@ class ShimPortal:
         if redirect is not None and asyncio.get_running_loop().time() < redirect.expires_at:
             address = redirect.address
 
+        source = None if is_loopback(connection.host) else self._remote_source
         try:
-            await connection.connect_array(address, _CONNECT_TIMEOUT_SECONDS)
+            await connection.connect_array(address, _CONNECT_TIMEOUT_SECONDS, source)
         except (OSError, TimeoutError) as error:
             connection.close(f"the array at {address} is unreachable: {str(error) or 'connection timed out'}")
 
@@ -255,6 +267,7 @@ class ShimPortal:
         deadline = LoopDeadline(self._deadline)
         relay = connection.relay
         target_name = normalise_name(relay.target_name or "")
+        self.trace.on_held(relay.initiator_name, event.lun)
 
         async with self._lock_claim((target_name, event.nexus, event.lun)):
             try:
@@ -268,7 +281,9 @@ class ShimPortal:
             nexus = replace(event.nexus, target_port=control.target_port)
             key = (target_name, nexus, event.lun)
             self._withdrawals.discard(key)  # this arbitration replaces any pending WITHDRAW retry
-            decision = await arbitrate(control, nexus, event.lun, deadline, lambda: relay.is_reserve_pending(event.itt))
+            is_wanted = partial(relay.is_reserve_pending, event.itt)
+            decision = await arbitrate(self.trace.watch(control), nexus, event.lun, deadline, is_wanted)
+            self.trace.on_decision(relay.initiator_name, event.lun, decision)
             # No await may come before the response, or the host could abort a RESERVE that has already won.
             connection.on_decision(event.itt, decision)
             if not decision.is_withdrawn:
@@ -284,6 +299,7 @@ class ShimPortal:
         if not decision.is_withdrawn and len(self._withdrawals) < _MAX_PENDING_WITHDRAWALS:
             self._withdrawals.add(key)
             self._spawn(self._retry_withdraw(control, key, decision))
+        await self.trace.log_new_state(control, event.lun, decision)
 
     def _log_decision(self, claimed: _ClaimKey, decision: Decision) -> None:
         """Log a decision. A refusal that repeats the host's previous one is routine, because a challenger polls."""
@@ -315,7 +331,7 @@ class ShimPortal:
                 if key not in self._withdrawals:  # cancelled during the wait for the lock
                     return
 
-                decision = await withdraw_claim(control, nexus, lun, lost)
+                decision = await withdraw_claim(self.trace.watch(control), nexus, lun, lost)
                 if decision.is_withdrawn:
                     self._withdrawals.discard(key)
                     _log.info(

@@ -1,7 +1,7 @@
 """SCSICommand classes that pyscsi 2.1 lacks: RESERVE, RELEASE, persistent reservations and pair control.
 
 They follow pyscsi's conventions: the constructor takes an OpCode and then the CDB fields, and ``unmarshall()`` fills
-``result``. The module also defines the OpCodes that pyscsi's tables lack for disks.
+``result``. The module also defines the OpCodes that pyscsi's tables lack for disks. The pair commands take no OpCode.
 
 pyscsi's metaclass creates every class twice, which breaks ``super()`` without arguments, so base classes are named.
 """
@@ -50,8 +50,8 @@ PERSISTENT_RESERVE_OUT = OpCode(
         "REGISTER_AND_MOVE": 0x07,
     },
 )
-PAIR_IN = OpCode("PAIR_CONTROL_IN", PAIR_CONTROL_IN, {"REPORT_STATUS": 0x00})
-PAIR_OUT = OpCode("PAIR_CONTROL_OUT", PAIR_CONTROL_OUT, {verb.name: int(verb) for verb in PairOut})
+_PAIR_IN = OpCode("PAIR_CONTROL_IN", PAIR_CONTROL_IN, {"REPORT_STATUS": 0x00})
+_PAIR_OUT = OpCode("PAIR_CONTROL_OUT", PAIR_CONTROL_OUT, {verb.name: int(verb) for verb in PairOut})
 
 
 class _Command(SCSICommand):
@@ -198,33 +198,40 @@ class PersistentReserveOut(_Command):
 
 
 class PairControlInCommand(_Command):
-    """PAIR CONTROL IN, REPORT PAIR STATUS; ``result`` has the fields of ``PairStatus``.
+    """PAIR CONTROL IN, REPORT PAIR STATUS. ``alloclen`` is the allocation length in bytes."""
 
-    ``alloclen`` is the allocation length in bytes.
-    """
+    def __init__(self, *, alloclen: int = 4096) -> None:
+        _Command.__init__(self, _PAIR_IN, encode_report_status(alloclen), b"", alloclen)
 
-    def __init__(self, opcode: Any = PAIR_IN, alloclen: int = 4096) -> None:
-        _Command.__init__(self, opcode, encode_report_status(alloclen), b"", alloclen)
+    @property
+    def pair_status(self) -> PairStatus:
+        """The reply. Raises ValueError before the command has been executed."""
+        return PairStatus.decode(self.datain)
 
     @staticmethod
     def unmarshall_datain(data: Any) -> dict[str, Any]:
-        """Return the fields of ``PairStatus`` by name. Raises ValueError for malformed data."""
+        """Return the fields of ``PairStatus`` by name, for ``result``. Raises ValueError for malformed data."""
         status = PairStatus.decode(data)
         return {name: getattr(status, name) for name in PairStatus.__slots__}
 
 
 class PairControlOutCommand(_Command):
-    """PAIR CONTROL OUT. ``claim`` is the I_T nexus that requests or gives up ownership of the quorum volume."""
+    """PAIR CONTROL OUT. Raises ValueError for an unknown ``service_action`` or ``fence``.
+
+    ``claim`` is the I_T nexus that requests or gives up ownership of the quorum volume. Unless ``expected_epoch`` is 0,
+    the array refuses the command in any other epoch.
+    """
 
     def __init__(
         self,
-        opcode: Any = PAIR_OUT,
-        service_action: PairOut = PairOut.SPLIT,
+        service_action: PairOut,
+        *,
         options: PairOption = PairOption.NONE,
         fence: FenceLevel | None = None,
         expected_epoch: int = 0,
         claim: ITNexus | None = None,
     ) -> None:
         parameter_list = b"" if claim is None else encode_claim(claim)
-        command = PairControlOut(service_action, options, fence, expected_epoch, len(parameter_list))
-        _Command.__init__(self, opcode, command.encode(), parameter_list)
+        fence = None if fence is None else FenceLevel(fence)
+        command = PairControlOut(PairOut(service_action), options, fence, expected_epoch, len(parameter_list))
+        _Command.__init__(self, _PAIR_OUT, command.encode(), parameter_list)

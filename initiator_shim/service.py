@@ -29,7 +29,7 @@ from storage_model.process.memory_pressure import lock_loaded_code
 from storage_model.process.service import sd_notify
 from storage_model.process.standard_streams import print_checked
 from storage_model.process.tcp import log_accept_failures
-from storage_model.protocol.pair_status import StatusFlag
+from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.shell import format_command
 from storage_model.standards.iscsi_codes import LoginStatus
 
@@ -42,10 +42,13 @@ _log = logging.getLogger("pairvol.shim")
 
 
 @asynccontextmanager
-async def serve_shim(config: ShimConfig, *, should_wait: bool = False) -> AsyncIterator[tuple[str, ...]]:
+async def serve_shim(
+    config: ShimConfig, *, should_wait: bool = False, listen_option: str = "--listen"
+) -> AsyncIterator[tuple[str, ...]]:
     """Run the shim for the duration of the block, and yield the URLs of its logical units.
 
     Raises UserError if the shim cannot start. With ``should_wait``, an array that is down only delays the start.
+    ``listen_option`` is the name that an error gives ``config.listen``.
     """
 
     def new_control(target_name: str) -> ControlSession:
@@ -58,7 +61,15 @@ async def serve_shim(config: ShimConfig, *, should_wait: bool = False) -> AsyncI
     served_host = "" if config.token is None else config.token.host
     on_decision = _make_decision_publisher(bus)
     portal = ShimPortal(
-        config.array, config.deadline, controls, new_control, on_decision, config.advertise, served_host
+        config.array,
+        config.deadline,
+        controls,
+        new_control,
+        on_decision,
+        config.advertise,
+        served_host,
+        config.trace,
+        config.remote_source,
     )
 
     async with AsyncExitStack() as cleanup:
@@ -66,7 +77,7 @@ async def serve_shim(config: ShimConfig, *, should_wait: bool = False) -> AsyncI
         cleanup.push_async_callback(_stop_all, controls)
 
         # Listen first, so that no other user can take the port and pose as the array while that is down.
-        address = await portal.listen(config.listen)
+        address = await portal.listen(config.listen, listen_option)
         cleanup.push_async_callback(portal.stop)
         await _connect(config, portal, should_wait=should_wait)
 
@@ -107,7 +118,8 @@ async def _connect(config: ShimConfig, portal: ShimPortal, *, should_wait: bool)
     while True:
         try:
             controls = [await portal.open_control_session(name) for name in await _list_targets(config)]
-            await _check_volumes(config, controls)
+            if status := await _check_volumes(config, controls):
+                portal.trace.site = status.sites.of(status.serial)
             break
         except SessionError as error:
             failure = _explain_failure(config, error)
@@ -142,8 +154,8 @@ async def _list_targets(config: ShimConfig) -> list[str]:
     return [target_name for target_name, _ in targets]
 
 
-async def _check_volumes(config: ShimConfig, controls: Collection[ControlSession]) -> None:
-    """Check that the array grants the shim the volumes that it needs. Raises UserError.
+async def _check_volumes(config: ShimConfig, controls: Collection[ControlSession]) -> PairStatus | None:
+    """Check that the array grants the shim its volumes, and return the status of a quorum disk. Raises UserError.
 
     A shim with a token from ``pairvol host add`` must see a quorum disk. A shim without a token needs only some volume;
     if none is a quorum disk, it logs a warning and merely relays. An active/active quorum disk counts although it needs
@@ -151,10 +163,10 @@ async def _check_volumes(config: ShimConfig, controls: Collection[ControlSession
     """
     units = [(control, lun) for control in controls for lun in control.luns]
     for control, lun in units:
-        if await _is_quorum_disk(control, lun):
+        if status := await _read_quorum_status(control, lun):
             if config.token is not None:
                 await _check_token(config, config.token, control, lun)
-            return
+            return status
 
     if config.token is not None:
         command = format_command("pairvol host add {} --volume NAME", config.token.host)
@@ -173,6 +185,7 @@ async def _check_volumes(config: ShimConfig, controls: Collection[ControlSession
         " volume, and add it to the shim's access rule",
         config.array,
     )
+    return None
 
 
 class _HostAccess(Message, frozen=True):
@@ -213,12 +226,12 @@ def _explain_other_array(config: ShimConfig, token: ShimToken) -> UserError:
     return UserError(f"--array {config.array}: the token is for another array, at {token.array}", fix="omit --array")
 
 
-async def _is_quorum_disk(control: ControlSession, lun: int) -> bool:
+async def _read_quorum_status(control: ControlSession, lun: int) -> PairStatus | None:
     try:
         status = await report_pair_status(control, lun, _STATUS_TIMEOUT_SECONDS)
     except PairCommandFailed:
-        return False
-    return StatusFlag.QUORUM in status.flags
+        return None
+    return status if StatusFlag.QUORUM in status.flags else None
 
 
 def _explain_failure(config: ShimConfig, error: SessionError) -> UserError:

@@ -8,11 +8,14 @@ from functools import cache
 from typing import NamedTuple
 
 from storage_model.errors import UserError, did_you_mean
+from storage_model.pair.states import REFUSALS_BY_SENSE
 from storage_model.protocol.pair_cdb import PairIn, PairOut
 from storage_model.standards import scsi_cdb
 from storage_model.standards.scsi_cdb import OperationCode, decode_block_cdb
 from storage_model.standards.scsi_copy import ExtendedCopy, ReceiveCopyResults
 from storage_model.standards.scsi_sanitize import Sanitize
+from storage_model.standards.scsi_sense import Sense
+from storage_model.standards.scsi_sense_codes import format_sense
 from storage_model.standards.scsi_task import TaskFunction
 
 
@@ -251,3 +254,15 @@ class ReceivedRequest:
 def shorten_host(initiator_name: str) -> str:
     """Return the part of an iSCSI name after its last colon, which usually names the host."""
     return initiator_name.rpartition(":")[2]
+
+
+def format_outcome(status: IntEnum, sense: Sense | None) -> str:
+    """Return a request's status in words, followed by its sense code. A refused pair command gets its reason."""
+    words = status.name.replace("_", " ")
+    if sense is None:
+        return words
+
+    asc_ascq = sense.asc << 8 | sense.ascq
+    if refusal := REFUSALS_BY_SENSE.get((sense.key, asc_ascq)):
+        return f"{words}, {format_sense(sense.key, asc_ascq, refusal.text)}"
+    return f"{words}, {sense.description}"

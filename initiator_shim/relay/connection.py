@@ -197,14 +197,17 @@ class RelayedConnection:
         self._flush()
         self.update_flow_control()
 
-    async def connect_array(self, address: Address, timeout: float) -> None:
-        """Connect to the array within ``timeout`` seconds. Raises OSError or TimeoutError."""
+    async def connect_array(self, address: Address, timeout: float, source: str | None = None) -> None:
+        """Connect to the array within ``timeout`` seconds. Raises OSError or TimeoutError.
+
+        ``source`` is the local address for an array on loopback.
+        """
         if self.relay.is_closed:
             return
         protocol = self._owner.reply_throttle.wrap(self._array_side)
         async with asyncio.timeout(timeout):
             if is_loopback(address.host):
-                connected = await connect_loopback(address.host, address.port)
+                connected = await connect_loopback(address.host, address.port, source)
                 await self._loop.create_connection(lambda: protocol, sock=connected)
             else:
                 await self._loop.create_connection(lambda: protocol, address.host, address.port)

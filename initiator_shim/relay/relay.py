@@ -24,6 +24,7 @@ from storage_model.nexus import ITNexus
 from storage_model.standards.iscsi_codes import RESERVED_TAG, LoginStatus, Opcode, RejectReason, Stage, lun_from_bytes
 from storage_model.standards.iscsi_stream import RawPdu, encode_pdu
 from storage_model.standards.scsi_cdb import RESERVE_OPCODES
+from storage_model.standards.scsi_task import TaskFunction
 from storage_model.volume import Buffer
 
 MAX_BACKLOG_BYTES = 1 << 20  # array data queued behind a held response; above this, reading pauses
@@ -85,7 +86,24 @@ class ArbitrationNeeded:
     itt: int
 
 
-Event = LoginStarted | Redirected | ArbitrationNeeded
+@dataclass(frozen=True, slots=True)
+class ReserveRefused:
+    """The array completed a RESERVE with another ``status`` than GOOD, and the response has been passed on."""
+
+    lun: int
+    status: int
+    sense: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class ResetSent:
+    """The host sent a reset. ``lun`` is None for that of the whole target."""
+
+    function: TaskFunction
+    lun: int | None
+
+
+Event = LoginStarted | Redirected | ArbitrationNeeded | ReserveRefused | ResetSent
 
 
 @dataclass(slots=True)
@@ -240,7 +258,7 @@ class Relay:
                     self._begin_negotiation()
                 raw = self._rewrite_text(raw, self._host_text, self._login.array_segment_limit)
             case Opcode.TASK_MANAGEMENT_REQUEST:
-                self._track_task_management(raw)
+                self._track_task_management(raw, events)
             case Opcode.LOGOUT_REQUEST:
                 self._logout_itt = raw.itt
                 self._abort_all()
@@ -257,7 +275,7 @@ class Relay:
             # An aborted RESERVE may end without a response; then its tag is free for another command.
             self._reserves.pop(raw.itt, None)
 
-    def _track_task_management(self, raw: RawPdu) -> None:
+    def _track_task_management(self, raw: RawPdu, events: list[Event]) -> None:
         function = raw.bhs[1] & 0x7F
         lun = lun_from_bytes(raw.bhs[8:16])
         referenced_task_tag = int.from_bytes(raw.bhs[20:24])
@@ -268,6 +286,11 @@ class Relay:
                 or (function == _ABORT_TASK and reserve.itt == referenced_task_tag)
             ):
                 reserve.is_aborted = True
+
+        if function == TaskFunction.LOGICAL_UNIT_RESET:
+            events.append(ResetSent(TaskFunction.LOGICAL_UNIT_RESET, lun))
+        elif function in _TARGET_SCOPE_TMFS:
+            events.append(ResetSent(TaskFunction(function), None))
 
     def _abort_all(self) -> None:
         for reserve in self._pending_reserves():
@@ -342,6 +365,7 @@ class Relay:
         response = raw.bhs[2]
         status = raw.bhs[3]
         if response != 0 or status != _GOOD:
+            events.append(ReserveRefused(reserve.lun, status, bytes(raw.data[2:])))  # after the SenseLength
             return False
         self._held_reserve = reserve
         self._held_response = raw

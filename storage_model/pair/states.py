@@ -178,6 +178,9 @@ class Refusal(Enum):
         return self._template.format(peer=sites.peer)
 
 
+REFUSALS_BY_SENSE = {(refusal.sense_key, refusal.asc_ascq): refusal for refusal in Refusal}
+"""Each refusal by its sense key and its ASC/ASCQ."""
+
 _COPY = PairState.COPY
 _PAIR = PairState.PAIR
 _PSUS = PairState.PSUS

@@ -105,14 +105,16 @@ def disable_loopback_pacing(server: asyncio.Server) -> None:
             disable_tcp_pacing(sock)
 
 
-async def connect_loopback(host: str, port: int) -> socket.socket:
-    """Connect to a literal loopback address with pacing disabled. Raises OSError."""
+async def connect_loopback(host: str, port: int, source: str | None = None) -> socket.socket:
+    """Connect to a literal loopback address with pacing disabled, from ``source`` if given. Raises OSError."""
     family = socket.AF_INET6 if ip_address(host).version == 6 else socket.AF_INET
     # Pass the protocol explicitly: asyncio sets TCP_NODELAY only if sock.proto is IPPROTO_TCP.
     sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     try:
         sock.setblocking(False)
         disable_tcp_pacing(sock)
+        if source is not None:
+            sock.bind((source, 0))
         await asyncio.get_running_loop().sock_connect(sock, (host, port))
     except BaseException:
         sock.close()

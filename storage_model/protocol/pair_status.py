@@ -277,6 +277,14 @@ class PairStatus:
         return f"{name} at {self.sites.of(self.owner_serial)}"
 
     @property
+    def summary(self) -> str:
+        """The role, the state and any owner in the patent's terms, as in ``P-VOL PAIR, owner node1``."""
+        text = f"{self.role.cci_label} {self.state.name}"
+        if self.owner is not None:
+            text += f", owner {self.owner.initiator_name.rpartition(':')[2]}"
+        return text
+
+    @property
     def own_side(self) -> str:
         """The local replica: ``p`` (P-VOL) or ``s`` (S-VOL)."""
         return "p" if self.role is PairRole.P_VOL else "s"

@@ -4,7 +4,7 @@ The caller supplies only the payload. This module synthesises IPv4 or IPv6 and T
 numbers. Checksums are 0.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from struct import Struct
 from typing import Final
@@ -12,7 +12,9 @@ from typing import Final
 from storage_model.volume import Buffer
 
 _SECTION: Final = Struct("<IIIHHqI")  # type, length, byte-order magic, version 1.0, length of the section: unknown
-_INTERFACE: Final = Struct("<IIHHII")  # type, length, link type, reserved, snapshot length: any
+_INTERFACE: Final = Struct("<IIHHI")  # type, length, link type, reserved, snapshot length: any
+_OPTION: Final = Struct("<HH")  # code, length
+_INTERFACE_NAME: Final = 2  # if_name
 _PACKET: Final = Struct("<IIIIIII")  # type, length, interface, time in µs: high, low; captured and original length
 _RAW_IP: Final = 101  # LINKTYPE_RAW
 _MAGIC: Final = 0x1A2B3C4D
@@ -26,18 +28,26 @@ _FIN = 0x01
 _SEGMENT_BYTES: Final = 32 << 10
 
 
-def file_header() -> bytes:
-    """Return the file header: one section and one interface that carries raw IP packets."""
+def file_header(interface_names: Sequence[str]) -> bytes:
+    """Return the file header: one section, and interfaces that carry raw IP packets. A name may be empty."""
     section = _SECTION.pack(0x0A0D0D0A, 28, _MAGIC, 1, 0, -1, 28)
-    return section + _INTERFACE.pack(1, 20, _RAW_IP, 0, 0, 20)
+    return section + b"".join(_interface_block(name.encode()) for name in interface_names)
 
 
-def packet_block(packet: bytes, time: float) -> bytes:
-    """Wrap a packet in a pcapng block. ``time`` is in seconds since the Unix epoch."""
+def _interface_block(name: bytes) -> bytes:
+    options = b""
+    if name:
+        options = _OPTION.pack(_INTERFACE_NAME, len(name)) + name + bytes(-len(name) % 4) + _OPTION.pack(0, 0)
+    length = _INTERFACE.size + len(options) + 4
+    return _INTERFACE.pack(1, length, _RAW_IP, 0, 0) + options + length.to_bytes(4, "little")
+
+
+def packet_block(packet: bytes, time: float, interface: int = 0) -> bytes:
+    """Wrap a packet in a pcapng block. ``time`` is in seconds since the Unix epoch, and ``interface`` counts from 0."""
     microseconds = int(time * 1e6)
     padding = -len(packet) % 4
     length = _PACKET.size + len(packet) + padding + 4
-    head = _PACKET.pack(6, length, 0, microseconds >> 32, microseconds & 0xFFFFFFFF, len(packet), len(packet))
+    head = _PACKET.pack(6, length, interface, *divmod(microseconds, 1 << 32), len(packet), len(packet))
     return head + packet + bytes(padding) + length.to_bytes(4, "little")
 
 

@@ -113,11 +113,12 @@ _CODE_NAMES = {int(code): code.name.replace("_", " ").lower().replace("cdb", "CD
 }
 
 
-def format_sense(sense_key: int, asc_ascq: int) -> str:
+def format_sense(sense_key: int, asc_ascq: int, vendor_name: str = "vendor specific") -> str:
     """Format a sense code by name, then as hexadecimal key/ASC/ASCQ: ``NOT READY, standby (2/04/0B)``.
 
-    ``asc_ascq`` is ASC << 8 | ASCQ. Keys and codes without a known name are accepted.
+    ``asc_ascq`` is ASC << 8 | ASCQ. Keys and codes without a known name are accepted. ``vendor_name`` is the name
+    of a vendor-specific code.
     """
     key = _KEY_NAMES.get(sense_key, "unknown sense key")
-    code = _CODE_NAMES.get(asc_ascq, "vendor specific" if asc_ascq >= _FIRST_VENDOR_CODE else "unknown code")
+    code = _CODE_NAMES.get(asc_ascq, vendor_name if asc_ascq >= _FIRST_VENDOR_CODE else "unknown code")
     return f"{key}, {code} ({sense_key:X}/{asc_ascq >> 8:02X}/{asc_ascq & 0xFF:02X})"

@@ -123,6 +123,7 @@ class Array:
             self.server,
             access=access,
             trace=config.trace,
+            site=config.site,
             hooks=portal_hooks,
             on_session_changed=lambda mask: self._health.on_session_changed(mask),
             sockets=self.sockets,
@@ -356,6 +357,7 @@ class Array:
     def _publish_pair_status(self, replica: Replica) -> None:
         if self.events is not None:
             self.events.publish(build_pair_status(replica))
+        self.portal.trace_pair_change(lambda: build_pair_status(replica))
 
 
 def _describe_target(config: ArrayConfig) -> TargetDescription:

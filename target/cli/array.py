@@ -27,7 +27,7 @@ from target.command_line.command import print_error
 from target.configuration.config import ArrayConfig
 from target.configuration.schema import parse_address
 from target.emulator.control.testbed import Testbed
-from target.iscsi import tracing
+from target.iscsi import trace_output
 from target.management.pair_control.exit_codes import OK, USER_ERROR
 from target.runtime.background_tasks import RunningTasks
 from target.runtime.event_loop import new_event_loop
@@ -166,7 +166,7 @@ def serve(options: argparse.Namespace) -> int:
         try:
             source = ConfigSource.from_options(options)
             config = source.build()
-            configure_logging(options.log_level, always=tracing.log)
+            configure_logging(options.log_level, always=trace_output.log)
             _raise_descriptor_limit()
             with asyncio.Runner(loop_factory=new_event_loop) as runner:
                 runner.run(_serve(source, config, parse_fault_control(options, config.allow_faults)))

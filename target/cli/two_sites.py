@@ -16,18 +16,18 @@ from target.command_line.array_options import parse_array_arguments
 from target.configuration.access import AccessConfig, check_luns
 from target.configuration.config import ArrayConfig
 from target.configuration.options import apply_options, parse_access_option, parse_volume_option
-from target.configuration.portals import all_portal_groups
-from target.configuration.schema import Origin, parse_address
+from target.configuration.schema import Origin
 from target.emulator.control.http_control import serving_http_control
 from target.testing.faults import UnusedFaultWarning
 from target.testing.http_sites import SiteResources
 from target.testing.sites import ActiveActivePair, ArrayPair, TwoSites
 
 _HONOURED_OPTIONS = (
-    "volume portal access discovery login log_level allow_faults fault_control fault_token_file fault_token_env".split()
-)
-_OPTIONS_WITHOUT_SHIMS = ("portal", "access", "discovery")
-"""The options that do not apply to shims, which listen on loopback and have no account."""
+    "volume portal access discovery login trace broker http log_level"
+    " allow_faults fault_control fault_token_file fault_token_env"
+).split()
+_OPTIONS_WITHOUT_SHIMS = ("access", "discovery")
+"""The options that do not apply to shims, which have no account."""
 
 
 @asynccontextmanager
@@ -77,18 +77,20 @@ def _check_options(options: argparse.Namespace) -> None:
             fix="give only its size, as in --volume 1G; --quorum adds a quorum disk",
         )
 
-    ports = [parse_address(text, "--portal").port for text in options.portal or ()]
-    if ports and (len(ports) != 2 or 0 in ports):
-        raise UserError(
-            f"--portal {options.portal[-1]}: --two-sites needs one fixed port for each site",
-            fix="omit --portal, or give it twice, as in --portal 0.0.0.0:3260 --portal 0.0.0.0:3261",
-        )
-
 
 def _start_sites(options: argparse.Namespace, directory: Path) -> ArrayPair | ActiveActivePair:
     size = str(parse_volume_option(options.volume[0], 0).size_bytes) if options.volume else None
     kind = partial(ArrayPair, witness=options.witness, fence=options.fence) if options.quorum else ActiveActivePair
-    return kind(directory, size=size, access=_parse_access(options), configure=partial(_configure, options))
+    return kind(
+        directory,
+        size=size,
+        access=_parse_access(options),
+        configure=partial(_configure, options),
+        portal=options.portal or (),
+        trace=options.trace or (),
+        broker=options.broker,
+        http=options.http or (),
+    )
 
 
 def _parse_access(options: argparse.Namespace) -> list[AccessConfig]:
@@ -99,6 +101,7 @@ def _parse_access(options: argparse.Namespace) -> list[AccessConfig]:
 
 
 def _configure(options: argparse.Namespace, site: str, config: ArrayConfig) -> ArrayConfig:
-    tag = all_portal_groups(config.portals, config.portal_groups)[0].tag
-    portal = options.portal and [f"{options.portal['ab'.index(site)]},{tag}"]
-    return apply_options(config, vars(options) | {"portal": portal, "volume": None, "access": None})
+    """Apply the options that the sites do not take as arguments."""
+    return apply_options(
+        config, vars(options) | dict.fromkeys(("portal", "volume", "access", "trace", "broker", "http"))
+    )

@@ -86,7 +86,9 @@ def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
         " (default without --config and --volume: /var/lib/pairvol for root, else ~/.local/state/pairvol)",
     )
 
-    parser.add_argument("--http", metavar="HOST:PORT", help="serve the web UI and metrics here (http.listen)")
+    parser.add_argument(
+        "--http", action="append", metavar="HOST:PORT", help="serve the web UI and metrics here (http.listen)"
+    )
     parser.add_argument(
         "--trace",
         action="append",

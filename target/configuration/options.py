@@ -48,7 +48,9 @@ def apply_options(config: ArrayConfig, options: Mapping[str, Any]) -> ArrayConfi
 
     ``options`` has the parsed arguments by their argparse names, with None for an option that was not given.
     """
-    config = _override_portals(config, options)
+    http = options["http"][-1] if options["http"] else None
+    config = _override_portals(config, options["portal"] or (), options["advertise"] or (), bool(options["volume"]))
+    config = override_addresses(config, http=http, broker=options["broker"])
 
     access = tuple(parse_access_option(text, number) for number, text in enumerate(options["access"] or ()))
     check_luns(access, {volume.lun for volume in config.volumes})
@@ -58,13 +60,23 @@ def apply_options(config: ArrayConfig, options: Mapping[str, Any]) -> ArrayConfi
         config = replace(config, discovery=_parse_settings(ChapConfig, options["discovery"], "--discovery"))
     if options["login"]:
         config = replace(config, login_section=_override_login(config.login_section, options["login"]))
-    if values := _collect(options, _HTTP_OPTIONS):
-        config = replace(config, http=_override(config.http, values, Origin(option_names=_HTTP_OPTIONS)))
-    if values := _collect(options, _EVENTS_OPTIONS):
-        config = replace(config, events=_override(config.events, values, Origin(option_names=_EVENTS_OPTIONS)))
 
     values = {key: value for key, value in _collect(options, _ARRAY_OPTIONS).items() if value}
     return replace(config, **read_keys(list_keys(ArraySection), values, Origin(option_names=_ARRAY_OPTIONS)))
+
+
+def override_addresses(
+    config: ArrayConfig, *, portal: str | None = None, http: str | None = None, broker: str | None = None
+) -> ArrayConfig:
+    """Return ``config`` with the values of the options that have these names. Raises UserError."""
+    if portal is not None:
+        config = _override_portals(config, [portal], (), has_volumes=False)
+    if http is not None:
+        config = replace(config, http=_override(config.http, {"listen": http}, Origin(option_names=_HTTP_OPTIONS)))
+    if broker is not None:
+        events = _override(config.events, {"broker": broker}, Origin(option_names=_EVENTS_OPTIONS))
+        config = replace(config, events=events)
+    return config
 
 
 def _collect(options: Mapping[str, Any], names: Mapping[str, str]) -> Document:
@@ -206,15 +218,17 @@ def _split_volume_option(text: str, where: str) -> Document:
     return values
 
 
-def _override_portals(config: ArrayConfig, options: Mapping[str, Any]) -> ArrayConfig:
+def _override_portals(
+    config: ArrayConfig, portal: Sequence[str], advertise: Sequence[str], has_volumes: bool
+) -> ArrayConfig:
     """Apply ``--portal`` and ``--advertise``, which replace all such addresses of each group that they name."""
-    named = _read_by_tag(options["portal"], "--portal", "portals")
+    named = _read_by_tag(portal, "--portal", "portals")
 
     # The portals of the default group are stored apart from the other groups.
     portals = config.portals
     if DEFAULT_GROUP_TAG in named:
         portals = named.pop(DEFAULT_GROUP_TAG)["portals"]
-    elif named and options["volume"]:
+    elif named and has_volumes:
         portals = ()  # with --volume there is no file, so this drops only the built-in default
 
     groups = {group.tag: group for group in config.portal_groups}
@@ -224,13 +238,13 @@ def _override_portals(config: ArrayConfig, options: Mapping[str, Any]) -> ArrayC
         raise UserError(f"--portal: at most {MAX_PORTAL_GROUPS} groups of {MAX_PORTALS} portals are possible")
 
     tags = {group.tag for group in all_portal_groups(portals, groups.values())}
-    for text in options["advertise"] or ():
+    for text in advertise:
         if (tag := _split_tag(text, "--advertise")[1]) not in tags:
             raise UserError(
                 f"--advertise {text}: there is no portal group {tag} (--portal HOST:PORT,{tag} creates it)",
                 fix="add that option, or omit the tag",
             )
-    for tag, values in _read_by_tag(options["advertise"], "--advertise", "advertise").items():
+    for tag, values in _read_by_tag(advertise, "--advertise", "advertise").items():
         groups[tag] = replace(groups.get(tag, PortalGroupConfig(tag=tag)), **values)
     return replace(config, portals=portals, portal_groups=tuple(groups.values()))
 

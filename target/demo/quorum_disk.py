@@ -85,6 +85,9 @@ class QuorumDiskScenario:
             lambda: self._race(hosts), within=TIMEOUT_SECONDS, interval=_RETRY_SECONDS, what="a winner of the race"
         )
         self._transcript.check("exactly one host wins", len(winners) == 1, "both hosts won")
+        if self._options.has_shims and self._options.is_verbose:
+            await self._transcript.begin_step("The same race, as pairvol shim --trace cdb shows it", figure=5)
+            await self._sites.report_trace()
         return winners[0]
 
     async def _race(self, hosts: list[Host]) -> list[Host]:

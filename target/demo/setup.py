@@ -94,7 +94,8 @@ class DemoOperator:
             token_file = self._directory / f"{array.name}-shim.token"
             token_file.touch(0o600)
             token_file.write_text(host.shim.token)
-            shim = Shim(self._directory, f"--token-file={token_file}", listen, name=f"{array.name}-shim")
+            trace = ["--trace=cdb"] if self._options.is_verbose else []
+            shim = Shim(self._directory, f"--token-file={token_file}", listen, *trace, name=f"{array.name}-shim")
         return DemoSite(array, f"http://{self._web_addresses[array.name]}/", name, host.chap, shim)
 
     async def _run_command(self, array: SiteProcess, command: str, *unshown: str, token: str = "") -> Any:

@@ -1,6 +1,7 @@
 """The demo's two running sites: their processes, their hosts' sessions, and the state of their volumes. [IO]"""
 
 import asyncio
+import re
 import time
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
@@ -22,6 +23,7 @@ from target.testing.harness.waiting import wait_until
 
 TIMEOUT_SECONDS = 60.0
 """The limit for a login or a change of state, on a busy machine."""
+_TRACE_LINE = re.compile(r"pairvol\.trace: shim at (\w+): (.*)")
 _MACHINE_FINDINGS = (Kind.LOW_SPACE, Kind.DISK_SLOW)
 
 
@@ -129,6 +131,15 @@ class Sites:
         replicas = ", ".join(f"{each.site} {each.role.cci_label} {each.state.name}" for each in statuses)
         self.transcript.report("", replicas, is_detail=True)
         return status
+
+    async def report_trace(self) -> None:
+        """Print the trace of each shim, once both have their last line. Raises WaitTimeout."""
+        shims = [site.shim for site in self.both if site.shim is not None]
+        await wait_until(lambda: all(f"pair {QUORUM.name}: now" in shim.log for shim in shims), what="the traces")
+
+        for shim in shims:
+            for site, text in _TRACE_LINE.findall(shim.log):
+                self.transcript.report(f"{site} shim", text)
 
     async def wait_until_protected(self) -> None:
         """Wait until the group would survive the loss of either site. Raises WaitTimeout."""

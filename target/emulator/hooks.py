@@ -1,6 +1,7 @@
 """The emulator's implementations of the core's hooks. The base classes document the methods."""
 
 from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
 
 from storage_model.errors import CheckCondition
 from storage_model.volume import Volume
@@ -18,6 +19,9 @@ from target.scsi.fault_hooks import Execute, FaultHooks
 from target.scsi.unit.command_context import CommandContext
 from target.scsi.unit.command_row import CommandRow
 from target.scsi.unit.task import ScsiTask, TaskOutcome
+
+if TYPE_CHECKING:
+    from target.iscsi.trace_output import Trace
 
 
 class EmulatorFaultHooks(FaultHooks):
@@ -64,8 +68,11 @@ class EmulatorPortalHooks(PortalHooks):
     With ``checks``, initiators are checked, also against the limits of the LU that ``find_disk`` returns for a LUN.
     """
 
-    def __init__(self, faults: FaultInjector, checks: CheckResults | None, find_disk: FindDisk) -> None:
+    def __init__(
+        self, faults: FaultInjector, checks: CheckResults | None, find_disk: FindDisk, trace: "Trace | None" = None
+    ) -> None:
         self.history = faults.history
+        self.trace = trace
         self._faults = faults
         self._checks = checks
         self._find_disk = find_disk

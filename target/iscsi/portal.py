@@ -4,8 +4,8 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
@@ -14,21 +14,20 @@ from storage_model.process.connection_limits import ConnectionLimits, PortalLimi
 from storage_model.process.input_throttle import InputThrottle
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
 from storage_model.protocol.pair_cdb import is_shim_name
+from storage_model.protocol.pair_status import PairStatus
 from target.iscsi.access import AccessControl, AccessRule
 from target.iscsi.events import Limits, ScsiTarget, TargetDescription
 from target.iscsi.outstanding_commands import BufferUsage
 from target.iscsi.portal_groups import PortalGroup, target_addresses
 from target.iscsi.portal_hooks import PortalHooks
 from target.iscsi.session import SessionKey, SessionTable
+from target.iscsi.trace_output import Trace
+from target.iscsi.tracing import TracedConnection
 from target.iscsi.transport import PortalConnection, ReceiveBuffers, socket_address
 from target.network.listening_sockets import ListeningSocket, ListeningSockets, Purpose
 from target.network.unix_socket import bind_private_socket, find_peer_user, remove_socket
 from target.runtime.background_tasks import RunningTasks
 from target.scsi.unit.lun_mask import LunMask, Role
-
-if TYPE_CHECKING:
-    from target.iscsi.tracing import Trace
-
 
 log = logging.getLogger("pairvol.iscsi")
 
@@ -64,7 +63,7 @@ class IscsiPortal:
     """The server for one iSCSI target node, listening on one or more addresses, each in a portal group.
 
     ``await start("127.0.0.1:0")`` listens and returns the bound ``host:port``; call it again for further addresses.
-    ``await stop()`` ends all sessions. ``trace`` lists the trace destinations for ``tracing.Trace``.
+    ``await stop()`` ends all sessions. ``trace`` has the destinations of the trace, whose lines name ``site``.
     ``on_session_changed`` gets the access rights of each session that begins or ends. ``on_bound_late`` is called when
     a portal that was unavailable starts to listen.
     """
@@ -76,6 +75,7 @@ class IscsiPortal:
         limits: Limits | None = None,
         access: AccessControl | None = None,
         trace: Sequence[str] = (),
+        site: str = "",
         hooks: PortalHooks | None = None,
         on_session_changed: Callable[[LunMask], None] = lambda mask: None,
         sockets: ListeningSockets | None = None,
@@ -85,8 +85,10 @@ class IscsiPortal:
         self._on_session_changed = on_session_changed
         self._on_bound_late = on_bound_late
         self.hooks = hooks or PortalHooks()
-        is_traced = trace or self.hooks.history is not None
-        self._trace = _open_trace(trace) if is_traced else None
+        self._site = site
+        self._trace = self.hooks.trace
+        if self._trace is None and (trace or self.hooks.history is not None):
+            self._trace = Trace(trace, [site])
 
         self.down_groups: set[int] = set()
         """The tags of the portal groups that reset every new connection, to simulate an outage."""
@@ -180,7 +182,9 @@ class IscsiPortal:
             await self._listen(address, tag)
 
     async def _listen(self, address: Address, tag: int) -> ListeningSocket:
-        factory = PortalConnection if self._trace is None else self._trace.create_connection
+        factory: Callable[[IscsiPortal, int], PortalConnection] = PortalConnection
+        if self._trace is not None:
+            factory = partial(TracedConnection, trace=self._trace, site=self._site)
         listener = await self._sockets.open(
             Purpose.PORTAL,
             address,
@@ -274,8 +278,13 @@ class IscsiPortal:
         await self._wait_closed(abort_seconds)
 
         self._servers.clear()
-        if self._trace is not None:
+        if self._trace is not None and self._trace is not self.hooks.trace:
             self._trace.close()
+
+    def trace_pair_change(self, build_status: Callable[[], PairStatus]) -> None:
+        """Add the new state of a pair to the trace, if that logs commands."""
+        if self._trace is not None and self._trace.logs_commands:
+            self._trace.log_pair_change(self._site, build_status())
 
     def abort(self) -> None:
         """Stop listening, and close all connections without another PDU. Call :meth:`stop` afterwards."""
@@ -398,12 +407,6 @@ class IscsiPortal:
         """End every connection, with ``reason`` for the log."""
         for connection in list(self._connections):
             connection.end(reason)
-
-
-def _open_trace(destinations: Sequence[str]) -> "Trace":
-    from target.iscsi.tracing import Trace  # imported lazily because tracing is rarely enabled
-
-    return Trace(destinations)
 
 
 def _to_connection_limits(limits: Limits) -> PortalLimits:

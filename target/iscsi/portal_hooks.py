@@ -1,12 +1,15 @@
 """The points at which the emulator observes and disturbs iSCSI connections."""
 
 from collections.abc import Callable, Coroutine
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from storage_model.volume import Buffer
 from target.iscsi.connection import Connection
 from target.iscsi.events import RequestFilter
 from target.iscsi.request_history import RequestHistory
+
+if TYPE_CHECKING:
+    from target.iscsi.trace_output import Trace
 
 
 class ConnectionDriver(Protocol):
@@ -32,6 +35,8 @@ class PortalHooks:
 
     history: RequestHistory | None = None
     """The record of received requests. If there is one, all connections are traced."""
+    trace: "Trace | None" = None
+    """A trace that outlives the array, and replaces that of its configuration."""
 
     def create_request_filter(
         self, connection: Connection, driver: ConnectionDriver, clock: Callable[[], float]

@@ -57,7 +57,7 @@ class RequestRecord:
         """The status in words, followed by the sense code if there is one."""
         if self.status is None:
             return "in progress" if self.duration is None else "ended without status"
-        return self.status.name.replace("_", " ") + (f", {self.sense.description}" if self.sense else "")
+        return requests.format_outcome(self.status, self.sense)
 
     def __repr__(self) -> str:
         blocks = "" if self.lba is None else f" LBA {self.lba}+{self.blocks}"

@@ -5,85 +5,36 @@ The log and the history disable the fast path so that no command is missed. Untr
 """
 
 import asyncio
-import logging
-import os
-import stat
 import time
-from collections.abc import Callable, Iterable
-from pathlib import Path
-from typing import BinaryIO
+from collections.abc import Callable
 
-from storage_model.errors import UserError, fix_for_file
 from storage_model.options.address import ISCSI_PORT
-from storage_model.standards.pcapng import TcpConversation, file_header, packet_block
-from storage_model.standards.scsi_cdb import cdb_length
+from storage_model.requests import format_outcome
+from storage_model.standards.pcapng import TcpConversation
+from storage_model.standards.scsi_cdb import RESERVE_OPCODES, cdb_length
+from storage_model.standards.scsi_task import ScsiStatus, TaskFunctionResponse
 from storage_model.volume import FileRange
 from target.iscsi.connection import Connection
+from target.iscsi.events import TaskManagementReceived
 from target.iscsi.request_history import RequestHistory, RequestRecord, describe_command
+from target.iscsi.task_management import TARGET_RESETS
+from target.iscsi.trace_output import Trace, log
 from target.iscsi.transport import PortalConnection, PortalConnectionOwner
 from target.runtime.sendable import Sendable
 from target.runtime.socket_writing import FileRangeUnreadable, read_ranges
 from target.scsi.unit.task import OUTCOME_UNKNOWN, InjectedOutcome, ScsiTask, TaskOutcome, TaskResult
 
-log = logging.getLogger("pairvol.trace")
-
-TRACE_CDB = "cdb"
-"""The trace destination that logs one line per command. Any other destination is the path of a capture file."""
 _UNKEPT_HISTORY = RequestHistory(time.time, limit=0)
 """The source of the records for the log, if the array keeps no history."""
-
-
-class Trace:
-    """The destinations of a trace: the log and capture files."""
-
-    def __init__(self, destinations: Iterable[str]) -> None:
-        """Create the capture files. Raises UserError if one cannot be written."""
-        self.logs_commands = TRACE_CDB in destinations
-        self.files = [_new_capture(Path(destination)) for destination in destinations if destination != TRACE_CDB]
-
-    def create_connection(self, portal: PortalConnectionOwner, portal_group_tag: int) -> PortalConnection:
-        """Create a traced connection, in place of an ordinary ``PortalConnection``."""
-        return TracedConnection(portal, portal_group_tag, self)
-
-    def write(self, packets: Iterable[bytes]) -> None:
-        """Append packets with the current time to each capture file. Writes are unbuffered."""
-        now = time.time()
-        blocks = b"".join(packet_block(packet, now) for packet in packets)
-        for file in self.files:
-            file.write(blocks)
-
-    def close(self) -> None:
-        for file in self.files:
-            file.close()
-
-
-def _new_capture(path: Path) -> BinaryIO:
-    try:
-        file = open(path, "wb", buffering=0, opener=_open_private)  # noqa: SIM115 - Trace.close
-        file.write(file_header())
-    except OSError as error:
-        raise UserError(f"--trace {path}: {error.strerror}", fix=fix_for_file(error)) from None
-    return file
-
-
-def _open_private(path: str, flags: int) -> int:
-    """Open a capture for this user alone, because it has the hosts' data and their CHAP exchanges. Raises OSError."""
-    descriptor = os.open(path, flags, 0o600)
-    try:
-        if stat.S_ISREG(os.fstat(descriptor).st_mode):  # not a device, or a pipe to Wireshark
-            os.fchmod(descriptor, 0o600)  # an existing file would keep its mode
-    except OSError:
-        os.close(descriptor)
-        raise
-    return descriptor
 
 
 class TracedConnection(PortalConnection):
     """A portal connection that captures its traffic and logs or records its SCSI commands."""
 
-    def __init__(self, portal: PortalConnectionOwner, portal_group_tag: int, trace: Trace) -> None:
+    def __init__(self, portal: PortalConnectionOwner, portal_group_tag: int, trace: Trace, site: str) -> None:
         super().__init__(portal, portal_group_tag)
         self._trace = trace
+        self._site = site
         self._tcp_stream: TcpConversation | None = None
         self._last_buffer = memoryview(b"")
         self._observer = portal.hooks.create_observer(portal_group_tag)
@@ -96,7 +47,7 @@ class TracedConnection(PortalConnection):
         server = transport.get_extra_info("sockname")
         if self._trace.files and client and server:
             self._tcp_stream = TcpConversation(client[:2], (server[0], ISCSI_PORT))  # Wireshark detects iSCSI by port
-            self._trace.write(self._tcp_stream.handshake())
+            self._trace.write(self._site, self._tcp_stream.handshake())
         super().connection_made(transport)
 
     def get_buffer(self, sizehint: int) -> memoryview:
@@ -144,7 +95,7 @@ class TracedConnection(PortalConnection):
 
     def _capture(self, data: "bytes | memoryview", *, by_server: bool = False) -> None:
         if self._tcp_stream is not None and data:
-            self._trace.write(self._tcp_stream.data(data, by_server=by_server))
+            self._trace.write(self._site, self._tcp_stream.data(data, by_server=by_server))
 
     def reset(self, reason: str = "injected fault") -> None:
         super().reset(reason)
@@ -157,7 +108,7 @@ class TracedConnection(PortalConnection):
         super().connection_lost(exc)
         self._begin = self._portal.scsi_target.begin  # breaks a reference cycle
         if self._tcp_stream is not None:
-            self._trace.write([self._tcp_stream.end(by_server=False), self._tcp_stream.end(by_server=True)])
+            self._trace.write(self._site, [self._tcp_stream.end(by_server=False), self._tcp_stream.end(by_server=True)])
 
     def _open_fast_path(self, connection: Connection) -> None:
         if not self._traces_commands:
@@ -189,7 +140,22 @@ class TracedConnection(PortalConnection):
         record.faults = task.faults or ()
 
         if self._trace.logs_commands:
-            blocks = "" if record.lba is None else f" LBA {record.lba}, {record.blocks} blocks"
-            command = f"LUN {task.lun} {record.full_name}{blocks} [{record.cdb.hex(' ')}]"
-            log.info("%s %s: %s in %.1f ms", self._name, command, record.outcome, (record.duration or 0) * 1e3)
+            self._log_command(record)
         return outcome
+
+    def _log_command(self, record: RequestRecord) -> None:
+        blocks = "" if record.lba is None else f" LBA {record.lba}, {record.blocks} blocks"
+        command = f"LUN {record.lun} {record.full_name}{blocks} [{record.cdb.hex(' ')}]"
+        text = f"{self._name} {command}: {record.outcome} in {(record.duration or 0) * 1e3:.1f} ms"
+
+        # The loser of a race gets GOOD here too.
+        is_granted = record.cdb[0] in RESERVE_OPCODES and record.status is ScsiStatus.GOOD
+        if is_granted and self.mask.is_relayed:
+            text += ", to the shim"
+        self._trace.log_line(self._site, text)
+
+    def _on_task_management_done(self, event: TaskManagementReceived, response: TaskFunctionResponse) -> None:
+        lun = "" if event.function in TARGET_RESETS else f"LUN {event.lun} "
+        function = event.function.name.replace("_", " ")
+        self._trace.log_line(self._site, f"{self._name} {lun}{function}: {format_outcome(response, None)}")
+        super()._on_task_management_done(event, response)

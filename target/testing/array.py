@@ -26,6 +26,7 @@ from target.emulator.control.testbed import Testbed
 from target.emulator.faults.injector import SetFault
 from target.emulator.faults.syntax import parse_fault
 from target.iscsi.request_history import RequestRecord
+from target.iscsi.trace_output import Trace
 from target.testing.faults import InjectedFault, Option, UnusedFaultWarning, format_fault
 
 _HOST_PREFIX = "iqn.2026-11.org.pairvol:"
@@ -39,13 +40,20 @@ class IscsiArray:
     keyword argument, and return an :class:`InjectedFault`.
     """
 
-    def __init__(self, source: ConfigSource, *, record: bool = True, chap: Sequence[str] | None = None) -> None:
+    def __init__(
+        self,
+        source: ConfigSource,
+        *,
+        record: bool = True,
+        chap: Sequence[str] | None = None,
+        trace: Trace | None = None,
+    ) -> None:
         self._exit_stack = ExitStack()
         self.thread = LoopThread("iSCSI array")
         """The thread that runs the array's event loop."""
         self._exit_stack.callback(self.thread.stop)
 
-        self._testbed = Testbed(records=record)
+        self._testbed = Testbed(records=record, trace=trace)
         self._source = source
         self._services = AsyncExitStack()
         self._chap = chap

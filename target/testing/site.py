@@ -2,10 +2,11 @@
 
 from concurrent.futures import Future
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, NoReturn
 
-from initiator_shim.config import DEFAULT_DEADLINE_SECONDS, ShimConfig
+from initiator_shim.config import DEFAULT_DEADLINE_SECONDS, ShimConfig, TraceLevel
 from initiator_shim.device import Device
 from initiator_shim.service import serve_shim
 from storage_model.errors import UserError
@@ -19,11 +20,14 @@ from target.array.peer import Peer
 from target.assembly.config_source import ConfigSource
 from target.emulator.control.lookup import find_unit
 from target.emulator.control.testbed import Testbed
+from target.iscsi.trace_output import Trace
 from target.replication.control.control import PairControl
 from target.testing.array import IscsiArray, expand_host_name
 
 _REQUEST_TIMEOUT_SECONDS = 30.0
 _ANY_PORT = Address("127.0.0.1", 0)
+REMOTE_SOURCE = "127.0.0.254"
+"""The address from which a site's shared shim relays the hosts on other machines."""
 
 
 class _Login(NamedTuple):
@@ -40,12 +44,13 @@ class Site(IscsiArray):
     LUNs through a shim. These admit any initiator without an account, whereas :meth:`host` logs in as a real host does.
     """
 
-    def __init__(self, name: str, source: ConfigSource) -> None:
+    def __init__(self, name: str, source: ConfigSource, trace: Trace) -> None:
         self.name = name
+        self._shim_trace = TraceLevel.ANSWERS if trace.logs_commands else TraceLevel.OFF
         self.is_running = False
         self.shim_urls: tuple[str, ...] = ()
         self._logins: dict[str, _Login] = {}  # by initiator name
-        super().__init__(source)
+        super().__init__(source, trace=trace)
 
     async def _start(self) -> None:
         await super()._start()
@@ -144,16 +149,18 @@ class Site(IscsiArray):
         self._logins[initiator_name] = _Login(target_url, (added.chap.user, added.chap.secret))
         return initiator_name
 
-    def start_shared_shim(self) -> None:
+    def start_shared_shim(self, portal: Address | None) -> None:
         """Start the shim of ``shim_urls``. It has no token, because that would admit only one initiator name."""
-        config = ShimConfig(_ANY_PORT, split_address(self.address), DEFAULT_DEADLINE_SECONDS, f"site-{self.name}")
-        self.shim_urls = self._start_shim(config)
+        array = split_address(self.address)
+        config = ShimConfig(portal or _ANY_PORT, array, DEFAULT_DEADLINE_SECONDS, f"site-{self.name}")
+        self.shim_urls = self._start_shim(replace(config, remote_source=REMOTE_SOURCE))
 
     def _start_shim(self, config: ShimConfig) -> tuple[str, ...]:
         """Run a shim until the site is closed, and return its URLs."""
+        config = replace(config, broker=self.array.config.broker, trace=self._shim_trace)
         shim = AsyncExitStack()
         self._exit_stack.callback(lambda: self.thread.run(shim.aclose()))
-        return self.thread.run(shim.enter_async_context(serve_shim(config)))
+        return self.thread.run(shim.enter_async_context(serve_shim(config, listen_option="--portal")))
 
     def submit(self, command: CommandSpec[RequestT, ResultT], request: RequestT) -> Future[ResultT]:
         """Start a management command on the admin socket, without the process that :meth:`pairvol` needs.

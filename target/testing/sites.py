@@ -3,6 +3,7 @@
 They are set up as an operator would, with the code of ``pairvol init``, ``join``, ``volume add`` and ``host add``.
 """
 
+import logging
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
@@ -11,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from ipaddress import ip_network
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal, TypedDict, TypeVar, Unpack
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
@@ -25,19 +26,40 @@ from target.catalog.settings import Fence, Mode
 from target.catalog.witness import WitnessSettings
 from target.configuration.access import AccessConfig
 from target.configuration.config import ArrayConfig
+from target.configuration.options import override_addresses
+from target.configuration.portals import all_portal_groups
+from target.configuration.schema import parse_address
+from target.iscsi import trace_output
 from target.management.setup.commands import SiteOptions, init, join
 from target.replication.replica import quorum_state
 from target.testing.network import Link, Witness, reserve_port
-from target.testing.site import Site
+from target.testing.site import REMOTE_SOURCE, Site
 
 _T = TypeVar("_T")
 
+SITE_NAMES = ("a", "b")
 WAIT_SECONDS = 20.0
 """The default time limit of the methods that wait for a state."""
 _POLL_SECONDS = 0.002
 _LOOPBACK = (ip_network("127.0.0.0/8"), ip_network("::1"))
-_OPEN_ACCESS = (AccessConfig(addresses=_LOOPBACK, admin=True), AccessConfig())
+_OPEN_ACCESS = (
+    AccessConfig(addresses=(ip_network(REMOTE_SOURCE),)),
+    AccessConfig(addresses=_LOOPBACK, admin=True),
+    AccessConfig(),
+)
 """The rules for initiators that ``host add`` has not added. Those on this machine may also send pair-control CDBs."""
+
+
+class TwoSitesOptions(TypedDict, total=False):
+    """The keyword arguments of :class:`TwoSites`."""
+
+    size: str | None
+    access: Sequence[AccessConfig]
+    configure: Callable[[str, ArrayConfig], ArrayConfig]
+    portal: Sequence[str]
+    trace: str | Path | Sequence[str | Path]
+    broker: str | None
+    http: str | Sequence[str]
 
 
 class TwoSites(ABC):
@@ -46,6 +68,13 @@ class TwoSites(ABC):
     All files are stored in ``directory``. ``size`` replaces the default size of the volume ``data``, and ``access`` the
     rules that admit everyone. ``configure`` receives the name and the configuration of each site, and returns the
     configuration to use. Methods that wait raise TimeoutError with the states of both sites after ``timeout`` seconds.
+
+    The other arguments are the options of ``pairvol run``:
+
+    - ``portal``: a ``HOST:PORT`` for each site, at which other machines log in. They get no administrator rights.
+    - ``trace``: ``"cdb"`` for the logger ``pairvol.trace``, the path of a capture of both sites, or a list of both.
+    - ``broker``: the ``mqtt://HOST:PORT`` to which the arrays and the shims publish their events.
+    - ``http``: the ``HOST:PORT`` of the web UI of site ``a``, or one for each site.
     """
 
     def __init__(
@@ -55,13 +84,22 @@ class TwoSites(ABC):
         size: str | None = None,
         access: Sequence[AccessConfig] = (),
         configure: Callable[[str, ArrayConfig], ArrayConfig] = lambda site, config: config,
+        portal: Sequence[str] = (),
+        trace: str | Path | Sequence[str | Path] = (),
+        broker: str | None = None,
+        http: str | Sequence[str] = (),
     ) -> None:
         self._directory = Path(directory).absolute()
         self._access = access or _OPEN_ACCESS
         self._configure = configure
+        self._portals = _parse_addresses("--portal", _as_list(portal), needs_both=True)
+        self._web_addresses = _parse_addresses("--http", _as_list(http), needs_both=False)
+        self._broker = broker
         self._exit_stack = ExitStack()
 
         try:
+            self._trace = self._exit_stack.enter_context(closing(trace_output.Trace(_as_list(trace), SITE_NAMES)))
+            self._trace.is_log_paused = True
             self._set_up_sites()
             self._add_volumes(size)
             for site in self.a, self.b:
@@ -73,8 +111,13 @@ class TwoSites(ABC):
             self._exit_stack.close()
             raise
 
+        self._trace.is_log_paused = False
+        if self._trace.logs_commands and not trace_output.log.isEnabledFor(logging.INFO):
+            trace_output.log.setLevel(logging.INFO)
+
     def close(self) -> None:
         """Stop both sites. May be called more than once."""
+        self._trace.is_log_paused = True
         self._exit_stack.close()
 
     @property
@@ -159,7 +202,7 @@ class TwoSites(ABC):
 
     def _start_site(self, site: str, state_dir: Path) -> Site:
         source = ConfigSource(state_dir=str(state_dir), override=partial(self._override, site))
-        return self._exit_stack.enter_context(closing(Site(site, source)))
+        return self._exit_stack.enter_context(closing(Site(site, source, self._trace)))
 
     def _override(self, site: str, config: ArrayConfig) -> ArrayConfig:
         """Apply all differences from a real site: faults, access without an account, and the proxy in the link."""
@@ -167,7 +210,17 @@ class TwoSites(ABC):
         if link is not None and link.peer == self.link.target:
             link = replace(link, peer=self.link.address)
         config = replace(config, allow_faults=True, access=(*config.access, *self._access), remote_copy=link)
-        return self._configure(site, config)
+
+        web_address = self._web_addresses.get(site)
+        config = override_addresses(config, http=None if web_address is None else str(web_address), broker=self._broker)
+        return self._configure(site, self._apply_portal(site, config))
+
+    def _apply_portal(self, site: str, config: ArrayConfig) -> ArrayConfig:
+        """Return ``config`` with the site's address from ``portal``."""
+        if site not in self._portals:
+            return config
+        tag = all_portal_groups(config.portals, config.portal_groups)[0].tag
+        return override_addresses(config, portal=f"{self._portals[site]},{tag}")
 
     def _start_witness(self) -> Witness | None:
         return self._exit_stack.enter_context(closing(Witness(self._directory / "witness")))
@@ -228,7 +281,8 @@ class ArrayPair(TwoSites):
     LUN 1 is the volume ``data``, whose P-VOL starts at ``a`` and moves to the site of each winner.
 
     The group has automatic failover, unless ``fence`` gives it a fence level. With ``witness``, it then survives the
-    loss of either site, and otherwise only that of the secondary. The other arguments are those of :class:`TwoSites`.
+    loss of either site, and otherwise only that of the secondary. The other arguments are those of :class:`TwoSites`,
+    where ``portal`` has the addresses of the shims.
     """
 
     def __init__(
@@ -237,13 +291,11 @@ class ArrayPair(TwoSites):
         *,
         witness: bool = False,
         fence: Literal["never", "data", "status", "auto"] | None = None,
-        size: str | None = None,
-        access: Sequence[AccessConfig] = (),
-        configure: Callable[[str, ArrayConfig], ArrayConfig] = lambda site, config: config,
+        **options: Unpack[TwoSitesOptions],
     ) -> None:
         self._has_witness = witness
         self._fence = None if fence is None else Fence(fence)
-        super().__init__(directory, size=size, access=access, configure=configure)
+        super().__init__(directory, **options)
 
     @property
     def shim_urls(self) -> tuple[str, str]:
@@ -299,7 +351,10 @@ class ArrayPair(TwoSites):
 
     def _add_hosts(self, site: Site) -> None:
         site.add_host()
-        site.start_shared_shim()
+        site.start_shared_shim(self._portals.get(site.name))
+
+    def _apply_portal(self, site: str, config: ArrayConfig) -> ArrayConfig:
+        return config  # the shim gets the address
 
 
 class ActiveActivePair(TwoSites):
@@ -317,6 +372,22 @@ class ActiveActivePair(TwoSites):
     def _add_volumes(self, size: str | None) -> None:
         self._add_volume(VolumeAddRequest("data", size or "64MiB", Mode.ACTIVE_ACTIVE))
         self.wait_until_protected()
+
+
+def _as_list(values: str | Path | Sequence[str | Path]) -> list[str]:
+    return [str(values)] if isinstance(values, str | Path) else [str(each) for each in values]
+
+
+def _parse_addresses(option: str, texts: Sequence[str], *, needs_both: bool) -> dict[str, Address]:
+    """Return the address of each site that has one. It must survive a restart, so port 0 raises UserError."""
+    addresses = [parse_address(text, option) for text in texts]
+    has_wrong_count = len(addresses) > len(SITE_NAMES) or (needs_both and len(addresses) == 1)
+    if has_wrong_count or any(each.port == 0 for each in addresses):
+        raise UserError(
+            f"{option} {texts[-1]}: two sites need one fixed port each",
+            fix=f"omit {option}, or give it twice, with different ports",
+        )
+    return dict(zip(SITE_NAMES, addresses, strict=False))
 
 
 def _is_connected(site: Site) -> bool:

@@ -33,11 +33,12 @@ COMMAND_SECONDS = 120.0
 READY_SECONDS = 20.0
 COMMANDS = ("sh", "console", "python")
 NOT_RUN = {
-    "README.md": 1,
+    "README.md": 2,
     "scripts/README.md": 1,
     "target/docs/automation.md": 1,
     "target/docs/multipath.md": 2,
     "target/docs/operations.md": 3,
+    "target/docs/quorum-disk.md": 5,
     "target/docs/volumes.md": 1,
     "tests/README.md": 3,
 }

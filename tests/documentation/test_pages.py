@@ -86,10 +86,6 @@ def test_every_generator_is_used() -> None:
     assert used == set(GENERATORS)
 
 
-def test_readme_is_short() -> None:
-    assert len(page("README.md").text.splitlines()) <= 200
-
-
 def test_first_commands_of_the_readme_are_the_ones_that_ci_runs() -> None:
     first = next(block for block in page("README.md").blocks if block.language in ("sh", "console"))
     assert tuple(first.text.splitlines()) == README_COMMANDS

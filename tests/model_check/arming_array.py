@@ -2,6 +2,7 @@
 
 from asyncio import Future
 
+from storage_model.nexus import ITNexus
 from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
 from storage_model.standards.scsi_sense import AscAscq
 from target.scsi.device_server import DeviceServer
@@ -25,8 +26,8 @@ class ArmingArray(ArrayMachine):
         super().__init__(site, image, hosts, scope.fence, scope.grouped, recovers=True)
         self.server.reset = self._reset_and_report  # type: ignore[method-assign]  # the base class builds it
 
-    async def _reset_and_report(self, lu: LogicalUnit, condition: AscAscq) -> None:
-        await DeviceServer.reset(self.server, lu, condition)
+    async def _reset_and_report(self, lu: LogicalUnit, condition: AscAscq, sender: ITNexus | None = None) -> None:
+        await DeviceServer.reset(self.server, lu, condition, sender)
         self.outputs.append(Output(OBSERVER, "reset", b""))
 
     async def pass_time(self, seconds: float) -> None:

@@ -4,9 +4,10 @@ import argparse
 import asyncio
 import os
 import signal
+import subprocess
 import sys
-from collections.abc import AsyncIterator, Collection, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Collection, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -22,16 +23,19 @@ from target.command_line.array_options import add_array_arguments
 from target.command_line.command import LocalCommand
 from target.emulator.checks.rules import MUST, Rule, parse_rules
 from target.emulator.control.testbed import Testbed
-from target.iscsi import tracing
+from target.iscsi import trace_output
 from target.runtime.event_loop import new_event_loop
 from target.runtime.signals import handle_signals
 
 _EPILOG = """\
 OPTION is any option of pairvol serve. The defaults are --volume 64MiB --portal 127.0.0.1:0 --log-level warning.
-With --two-sites, --volume is only a size, --portal is given once per site, and --access, --discovery and --login apply
-to both sites. With --quorum, LUN 0 is the quorum disk, LUN 1 is the volume, and all URLs lead through shims.
+With --two-sites, --volume is only a size, and --portal and --http are given once per site. --access, --discovery,
+--login, --trace and --broker apply to both sites. With --quorum, LUN 0 is the quorum disk, LUN 1 is the volume, and all
+URLs and portals lead through shims. If pairvol run is killed, COMMAND and its child processes are ended too.
 
-example:
+examples:
+  pairvol run --two-sites --quorum --witness --trace cdb \\
+    --portal 0.0.0.0:3260 --portal 0.0.0.0:3261 -- bash
   pairvol run --volume 64M -- \\
     sh -c 'curl -d fail,on=read,lba=100 "$PAIRVOL_CONTROL/faults" && make test'
 
@@ -54,6 +58,15 @@ exit status:
 _ANY_PORT = "127.0.0.1:0"
 _MARK = "="
 _FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+_END_WITH_PARENT = """
+    list_tree() { echo "$1"; for child in $(cat /proc/"$1"/task/*/children); do list_tree "$child"; done; }
+    read -r _
+    processes=$(list_tree "$1")
+    kill $processes
+    sleep 2
+    kill -KILL $processes
+"""
+"""A script that ends the process $1 and its descendants at the end of its standard input."""
 _VIOLATED = 3
 # the exit statuses of a shell
 _NOT_EXECUTABLE = 126
@@ -113,7 +126,7 @@ def _run(options: argparse.Namespace) -> int:
         options.portal = options.portal or [_ANY_PORT]
         options.volume = options.volume or ["64MiB"]
 
-    configure_logging(options.log_level, always=tracing.log)
+    configure_logging(options.log_level, always=trace_output.log)
 
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the command's exit status
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
@@ -233,7 +246,8 @@ class _Child:
             return _NOT_FOUND if isinstance(error, FileNotFoundError) else _NOT_EXECUTABLE
 
         # WNOWAIT keeps the process ID reserved until no signal can be forwarded to it any more.
-        await asyncio.to_thread(os.waitid, os.P_PID, self._pid, os.WEXITED | os.WNOWAIT)
+        with _ending_if_killed(self._pid):
+            await asyncio.to_thread(os.waitid, os.P_PID, self._pid, os.WEXITED | os.WNOWAIT)
         pid = self._pid
         self._pid = None
         status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])  # noqa: ASYNC222 - the process has exited
@@ -250,6 +264,20 @@ def _spawn(command: Sequence[str], environment: dict[str, str]) -> int:
     """Start a process without the signals that this one blocks and that Python ignores. Return its ID."""
     ignored = signal.SIGPIPE, signal.SIGXFSZ
     return os.posix_spawnp(command[0], list(command), environment, setsigmask=(), setsigdef=ignored)
+
+
+@contextmanager
+def _ending_if_killed(pid: int) -> Iterator[None]:
+    """End the process ``pid`` if this one dies during the block, because its arrays would be gone.
+
+    PR_SET_PDEATHSIG would miss the command's children, and fire when the event loop's thread is replaced.
+    """
+    command = "/bin/sh", "-c", _END_WITH_PARENT, "pairvol-run", str(pid)
+    with subprocess.Popen(  # noqa: S603 - a fixed script
+        command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True
+    ) as watcher:
+        yield
+        watcher.kill()
 
 
 def _is_in_foreground() -> bool:

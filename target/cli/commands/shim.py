@@ -8,8 +8,9 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
+from initiator_shim import tracing
 from initiator_shim.chap_arguments import add_chap_arguments, load_chap_credentials
-from initiator_shim.config import DEFAULT_DEADLINE_SECONDS, DEFAULT_LISTEN, ShimConfig, parse_address
+from initiator_shim.config import DEFAULT_DEADLINE_SECONDS, DEFAULT_LISTEN, ShimConfig, TraceLevel, parse_address
 from initiator_shim.resource_agent.ocf import find_metadata
 from initiator_shim.service import run, serve_shim
 from storage_model import checksum
@@ -101,6 +102,9 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
     add_chap_arguments(parser)
+    parser.add_argument(
+        "--trace", choices=["cdb"], help="log each RESERVE with its pair commands and its answer, and each reset"
+    )
     parser.add_argument("--quiet", action="store_true", help="log only warnings and errors")
 
 
@@ -123,6 +127,7 @@ def build_configuration(args: argparse.Namespace) -> ShimConfig:
         deadline=args.deadline,
         name=args.name,
         broker=broker_from_arguments(vars(args)),
+        trace=TraceLevel.STEPS if args.trace else TraceLevel.OFF,
     )
 
 
@@ -178,6 +183,8 @@ def _render_settings(config: ShimConfig, *, is_quiet: bool) -> str:
     options = f"--token-file %d/token --deadline {config.deadline:g} --name {config.name}"
     if config.advertise is not None:
         options += f" --advertise {config.advertise}"
+    if config.trace is not TraceLevel.OFF:
+        options += " --trace cdb"
     if is_quiet:
         options += " --quiet"
     return (
@@ -195,7 +202,7 @@ def _run(args: argparse.Namespace) -> int:
         return 0
     become_io_flusher()
     with non_blocking_streams():
-        configure_logging("warning" if args.quiet else "info")
+        configure_logging("warning" if args.quiet else "info", always=tracing.log)
         checksum.load()
         asyncio.run(run(config))
     return 0

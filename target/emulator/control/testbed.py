@@ -28,6 +28,7 @@ from target.emulator.faults.injector import FaultInjector, Timer
 from target.emulator.faults.write_cache import WriteCache, add_write_cache
 from target.emulator.hooks import EmulatorFaultHooks, EmulatorPortalHooks
 from target.iscsi.request_history import RequestHistory
+from target.iscsi.trace_output import Trace
 from target.iscsi.transport import PortalConnection
 from target.snapshots.rollback import SnapshotRollback
 
@@ -38,16 +39,17 @@ class Testbed:
     """The faults of an array, and the operations with which a test disturbs it. Errors are raised as UserError.
 
     With ``records``, the array keeps a request history and emulates a write cache from its start. Both disable the fast
-    path. It also checks its initiators. A testbed can outlive its array: :meth:`attach` the next one.
+    path. It also checks its initiators. A testbed can outlive its array: :meth:`attach` the next one. All those arrays
+    write to ``trace``, if it is given.
     """
 
     __test__ = False  # pytest would collect the class by its name
 
-    def __init__(self, *, records: bool = False) -> None:
+    def __init__(self, *, records: bool = False, trace: Trace | None = None) -> None:
         self.faults = FaultInjector(self, RequestHistory(time.time) if records else None)
         self.checks = CheckResults() if records else None
         self.scsi_hooks = EmulatorFaultHooks(self.faults)
-        self.portal_hooks = EmulatorPortalHooks(self.faults, self.checks, self._describe_disk)
+        self.portal_hooks = EmulatorPortalHooks(self.faults, self.checks, self._describe_disk, trace)
 
         self._down_ports: set[int] = set()
         self.volumes = VolumeControl(self)

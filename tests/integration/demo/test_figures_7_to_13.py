@@ -14,7 +14,7 @@ from scripts.harness.managed_sites import run_module
 from target.demo.options import SITE_NAMES
 
 TRANSCRIPTS = Path(__file__).with_name("transcripts")
-VARYING_NUMBER = re.compile(r"[\d.]+(?= ms$| s after the loss| acknowledged records)", re.MULTILINE)
+VARYING_NUMBER = re.compile(r"[\d.]+(?= ms$| s after the loss| acknowledged records)|(?<=\[c1 )[^]]+", re.MULTILINE)
 HEALTH = re.compile(r"^ +health .*\n", re.MULTILINE)
 """The line that also depends on the free space and the speed of this machine's disk."""
 

@@ -63,6 +63,16 @@ def test_signal_is_forwarded_to_the_command(number: signal.Signals) -> None:
         assert process.wait(30) == 128 + number
 
 
+@pytest.mark.slow
+def test_command_and_its_children_end_if_run_is_killed() -> None:
+    script = "trap '' TERM; sleep 100 & echo started; wait"
+    command = [sys.executable, "-m", "target", "run", "--", "sh", "-c", f"sleep 0.5; {script}"]
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, start_new_session=True) as process:
+        assert process.stdout is not None and process.stdout.readline() == b"started\n"
+        process.kill()
+        process.communicate(timeout=30)  # each of these processes has the pipe open
+
+
 def build_run(prelude: str, *arguments: str) -> list[str]:
     """Return the command line of a ``pairvol run`` whose process first executes the Python code ``prelude``."""
     return [

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
-from target.iscsi.tracing import Trace
+from target.iscsi.trace_output import Trace
 from tests.support.array_command import ANY, assert_user_error
 from tests.support.array_process import HOST, running_array
 

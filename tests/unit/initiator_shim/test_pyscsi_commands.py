@@ -113,7 +113,7 @@ def build_interleaved(build: Callable[[], Any], other: Callable[[], Any]) -> Any
         PersistentReserveIn,
         PersistentReserveOut,
         PairControlInCommand,
-        PairControlOutCommand,
+        partial(PairControlOutCommand, PairOut.SPLIT),
     ],
 )
 def test_commands_that_are_built_at_the_same_time_keep_their_cdbs(command) -> None:
@@ -128,3 +128,9 @@ def test_cdb_is_decoded_and_encoded_with_the_layout_of_its_own_class() -> None:
     fields = command.unmarshall_cdb(command.cdb)
     assert fields == {"opcode": 0x5E, "service_action": 1, "alloc_len": 256}
     assert PersistentReserveIn.marshall_cdb(fields) == command.cdb
+
+
+def test_pair_command_has_no_default_action_and_takes_it_first() -> None:
+    assert PairControlOutCommand(PairOut(2)).cdb[:2] == bytes((0xC1, PairOut.RESYNC))
+    with pytest.raises(TypeError):
+        PairControlOutCommand()  # type: ignore[call-arg]

@@ -17,6 +17,10 @@ from initiator_shim.pyscsi_commands import (
 )
 from pairvol._start import start_array
 from storage_model.errors import UserError
+from storage_model.nexus import ITNexus
+from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
+from storage_model.protocol.pair_cdb import PairOption, PairOut
+from storage_model.protocol.pair_status import PairStatus
 from storage_model.standards.iscsi_codes import LoginStatus
 from storage_model.standards.iscsi_pdu import DataOutPdu, LoginRequestPdu, Pdu, ScsiCommandPdu
 from storage_model.standards.scsi_sense import Sense, SenseKey
@@ -37,6 +41,8 @@ __all__ = [
     "CommandTimeout",
     "DataOutPdu",
     "Device",
+    "FenceLevel",
+    "ITNexus",
     "InjectedFault",
     "IscsiArray",
     "Link",
@@ -45,10 +51,16 @@ __all__ = [
     "LoginStatus",
     "PairControlInCommand",
     "PairControlOutCommand",
+    "PairOption",
+    "PairOut",
+    "PairRole",
+    "PairState",
+    "PairStatus",
     "Pdu",
     "PersistentReserveIn",
     "PersistentReserveOut",
     "Port",
+    "Refusal",
     "Release6",
     "Release10",
     "Reply",

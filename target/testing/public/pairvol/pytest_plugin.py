@@ -65,6 +65,14 @@ def active_active_pair(tmp_path: Path) -> Iterator[ActiveActivePair]:
 
 
 @pytest.fixture
+def active_active_pair_factory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., ActiveActivePair]]:
+    """A function that starts two sites, with the keyword arguments of :class:`ActiveActivePair`, such as ``trace``."""
+    start_pair = _import_api().ActiveActivePair
+    with ExitStack() as pairs:
+        yield lambda **options: pairs.enter_context(closing(start_pair(tmp_path_factory.mktemp("sites"), **options)))
+
+
+@pytest.fixture
 def witness_url(tmp_path: Path) -> Iterator[str]:
     """The URL of an empty built-in witness without TLS, for ``endpoints`` in ``[witness]`` at both arrays."""
     with _import_api().running_witness(tmp_path / "witness") as url:

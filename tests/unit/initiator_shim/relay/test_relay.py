@@ -2,7 +2,14 @@
 
 import pytest
 
-from initiator_shim.relay.relay import MAX_BACKLOG_BYTES, ArbitrationNeeded, LoginStarted, Redirected, Relay
+from initiator_shim.relay.relay import (
+    MAX_BACKLOG_BYTES,
+    ArbitrationNeeded,
+    LoginStarted,
+    Redirected,
+    Relay,
+    ReserveRefused,
+)
 from storage_model.errors import RemoteProtocolError
 from storage_model.nexus import ITNexus
 from storage_model.standards.iscsi_codes import LoginStatus, Opcode, lun_to_bytes
@@ -337,7 +344,7 @@ def test_failed_reserve_is_forwarded_without_arbitration(bench: Bench, status: i
     bench.host_sends(command(7, RESERVE_6))
     (relayed,) = bench.array_sends(response(7, status))
     assert relayed.bhs == response(7, status).encode_bhs()
-    assert bench.events == []
+    assert bench.events == [ReserveRefused(0, status, b"")]
 
 
 def test_aborted_reserve_stays_good_on_an_unarbitrated_volume(bench: Bench) -> None:

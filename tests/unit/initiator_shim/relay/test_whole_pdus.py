@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from initiator_shim.relay.relay import ArbitrationNeeded, Relay
+from initiator_shim.relay.relay import ArbitrationNeeded, Relay, ReserveRefused, ResetSent
 from storage_model.errors import RemoteProtocolError
 from storage_model.standards.iscsi_codes import lun_from_bytes, lun_to_bytes
 from storage_model.standards.iscsi_pdu import (
@@ -181,6 +181,8 @@ class Compared:
 
     def note(self, events: Sequence[object]) -> None:
         for event in events:
+            if isinstance(event, ReserveRefused | ResetSent):  # only for the trace
+                continue
             assert isinstance(event, ArbitrationNeeded)
             self.announced.append((event.itt, event.lun))
 
