@@ -37,7 +37,7 @@ from target.replication.control.control import PairControl
 from target.replication.control.first_contact import FirstContact, Hold
 from target.replication.control.group import PairGroup
 from target.replication.control.replacement import Replacement
-from target.replication.control.restart import fence_after_restart, wait_until_resumed
+from target.replication.control.restart import fence_after_restart, needs_handshake, wait_until_resumed
 from target.replication.failover.enrolment import EnrolmentCheck
 from target.replication.failover.forced_takeover import poll_takeover_logs
 from target.replication.failover.monitor import FailoverMonitor
@@ -49,7 +49,7 @@ from target.replication.link.heartbeat import Heartbeat
 from target.replication.link.rpc import RpcConnection, RpcHandler
 from target.replication.link.tls import LinkTls
 from target.replication.link.transport import LinkTransport
-from target.replication.replica import failover_state, record_changes
+from target.replication.replica import record_changes
 from target.replication.replica.replica import Replica
 from target.replication.resync.resync_queue import ResyncQueue
 from target.replication.witness.registers import WitnessRegisters
@@ -340,8 +340,8 @@ class Peer:
         self._failover.start()
         uses_witness = any(replica.identity.needs_arbiter for replica in self.replicas)
         self.first_contact.start(knows_peer=self._peer_identity is not None, uses_witness=uses_witness)
-        if fenced := [replica for replica in self.replicas if failover_state.awaits_handshake(replica)]:
-            self.first_contact.extend(partial(wait_until_resumed, fenced))
+        if waiting := [replica for replica in self.replicas if needs_handshake(replica)]:
+            self.first_contact.extend(partial(wait_until_resumed, waiting))
         await self.link.listen(self._config.listen)
 
     async def start(self) -> None:

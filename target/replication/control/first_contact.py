@@ -7,7 +7,8 @@ predecessor.
 
 Nor can an array tell that its state directory is a restored backup, or that it was replaced. Its replicas are held
 until the peer and the witness have been queried once, and for longer if either reports that they are outdated.
-If the restart has fenced a primary, the hold also covers the handshake, so that an ordinary restart fails no command.
+For a fenced primary or an active/active secondary, the hold also covers the handshake, so that an ordinary restart
+fails no command.
 """
 
 import logging

@@ -7,7 +7,7 @@ from itertools import count
 from typing import Any
 
 from initiator_shim.initiator.chap import ChapCredentials
-from initiator_shim.initiator.command_executor import execute_with_ua_retry
+from initiator_shim.initiator.command_executor import execute_with_ua_retry, parse_sense
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.options.address import split_address
@@ -21,6 +21,7 @@ from tests.support.hand_written_sites import BLOCK
 TEST_UNIT_READY = bytes(6)
 CHECK_SECONDS = 5.0
 _MODE_SENSE = bytes.fromhex("1a 00 3f 00 04 00")
+_IN_TRANSITION = 0x040A
 _ISID = b"\x80\0\0\0\0\1"
 _LOGIN_SECONDS = 2.0
 _TIMEOUT_SECONDS = 30.0
@@ -77,6 +78,11 @@ class LinuxHost:
             outcome = await self._process.start(command)
         except SessionError:
             return None
+
+        sense = parse_sense(outcome)
+        if sense is not None and sense.asc_ascq == _IN_TRANSITION:  # Linux repeats the command on the same path
+            await asyncio.sleep(_WRITE_SECONDS)
+            return await self.send(site, volume, cdb, data, length_bytes)
         return None if outcome.status == ScsiStatus.BUSY else outcome.status == ScsiStatus.GOOD
 
     async def _stay_logged_in(self, site: str) -> None:
