@@ -152,7 +152,7 @@ class OutstandingCommands:
     when another connection frees space.
 
     The device server orders tasks by their arrival there (SAM-5 8.6), which for a write is the end of its Data-Out. So
-    no command passes an ORDERED one here, and an ORDERED command passes none. A command that waits for that reason is
+    within a LUN, no command passes an ORDERED one here, and an ORDERED command passes none. One that waits for that is
     *dormant*. It gets neither buffer space nor an R2T, and so cannot block the write for which it waits.
     """
 
@@ -177,7 +177,7 @@ class OutstandingCommands:
         self._immediate_count = 0
         self._ready: deque[OutstandingCommand] = deque()
         self._soliciting: dict[int, OutstandingCommand] = {}  # commands that may still need an R2T, oldest first
-        self._dormant: deque[OutstandingCommand] = deque()
+        self._dormant: dict[int, deque[OutstandingCommand]] = {}  # by LUN
         self._has_barrier = False  # an ORDERED command is dormant or soliciting, so a new command may have to wait
 
         self._data_in_reserved = 0
@@ -258,7 +258,7 @@ class OutstandingCommands:
 
         attribute = command.task.attribute
         if attribute is _ORDERED or (self._has_barrier and attribute is not TaskAttribute.HEAD_OF_QUEUE):
-            self._dormant.append(command)
+            self._dormant.setdefault(command.lun, deque()).append(command)
             self._enable_dormant()
         elif command.transfer is None:
             self._ready.append(command)
@@ -266,23 +266,24 @@ class OutstandingCommands:
             self._begin_transfer(command, command.transfer)
 
     def _enable_dormant(self) -> None:
-        """Let the oldest dormant commands continue, up to the first that must still wait for the data of a write."""
-        while self._dormant:
-            command = self._dormant[0]
-            if self._is_ordered_soliciting or (self._soliciting and command.task.attribute is _ORDERED):
-                break
+        """Let the oldest dormant commands of each LUN continue, up to the first that must still wait."""
+        for lun, dormant in list(self._dormant.items()):
+            while dormant and not self._must_wait(dormant[0]):
+                command = dormant.popleft()
+                if command.transfer is None:
+                    self._ready.append(command)
+                else:
+                    self._begin_transfer(command, command.transfer)
+            if not dormant:
+                del self._dormant[lun]
 
-            self._dormant.popleft()
-            if command.transfer is None:
-                self._ready.append(command)
-            else:
-                self._begin_transfer(command, command.transfer)
-        self._has_barrier = bool(self._dormant) or self._is_ordered_soliciting
+        has_ordered_write = any(each.task.attribute is _ORDERED for each in self._soliciting.values())
+        self._has_barrier = bool(self._dormant) or has_ordered_write
 
-    @property
-    def _is_ordered_soliciting(self) -> bool:
-        oldest = next(iter(self._soliciting.values()), None)  # an ORDERED command has waited for all older ones
-        return oldest is not None and oldest.task.attribute is _ORDERED
+    def _must_wait(self, command: OutstandingCommand) -> bool:
+        """Return True if a write to the same LUN still needs data, and either of the two is ORDERED."""
+        older = [each for each in self._soliciting.values() if each.lun == command.lun]
+        return any(_ORDERED in (command.task.attribute, each.task.attribute) for each in older)
 
     def copy_tags(self) -> set[int]:
         """Return a new set of the Initiator Task Tags that a further command must not use."""
@@ -628,7 +629,8 @@ class OutstandingCommands:
             self._end(command)
         if aborted:  # so that they do not pile up behind a command that is waiting
             self._ready = deque(command for command in self._ready if not command.has_ended)
-            self._dormant = deque(command for command in self._dormant if not command.has_ended)
+            for lun, dormant in self._dormant.items():
+                self._dormant[lun] = deque(command for command in dormant if not command.has_ended)
             self._enable_dormant()
 
     def drop(self, command: OutstandingCommand) -> None:

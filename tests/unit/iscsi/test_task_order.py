@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from storage_model.standards.iscsi_pdu import DataOutPdu, Pdu, R2TPdu, TaskManagementRequestPdu
+from storage_model.standards.iscsi_pdu import DataOutPdu, Pdu, R2TPdu, TaskManagementRequestPdu, lun_to_bytes
 from storage_model.standards.scsi_task import TaskAttribute, TaskFunction
 from target.iscsi.events import Limits
 from tests.support.iscsi_driver import Driver, good, logged_in
@@ -44,6 +44,14 @@ def test_read_waits_for_the_data_of_a_write_only_if_one_is_ordered(
     r2t, *_ = driver.send(driver.write(1, LONG, attribute=first), driver.read(2, SHORT, attribute=second))
     answer(driver, r2t)
     assert list_started(driver) == order
+
+
+def test_command_for_another_lun_does_not_wait() -> None:
+    driver = log_in()
+    driver.send(
+        driver.write(1, LONG, attribute=ORDERED), driver.read(2, SHORT), driver.read(3, SHORT, lun=lun_to_bytes(1))
+    )
+    assert list_started(driver) == [3]
 
 
 def test_fast_path_is_closed_only_while_an_ordered_write_waits_for_its_data() -> None:
