@@ -61,7 +61,7 @@ def _runs_on_any_replica(row: CommandRow) -> bool:
 def _changes_unit(row: CommandRow) -> bool:
     """Return True for a command such as MODE SELECT, which can change the LU without accessing the medium.
 
-    A challenger needs RESERVE, EXTENDED COPY checks its own destination, and port groups belong to the whole array.
+    A challenger needs RESERVE, and EXTENDED COPY and SET TARGET PORT GROUPS check the LUs that they affect.
     """
     if row.touches_medium or row.operation_code in RESERVE_OPCODES:
         return False

@@ -213,12 +213,11 @@ class DeviceServer:
         """Set ALUA states, and establish a unit attention for every nexus except ``by`` (SPC-4 5.15.2.6, 5.15.2.7).
 
         The transition is explicit if the nexus ``by`` requested it, otherwise implicit. Raises ``CheckCondition`` if
-        ``by`` has a restrictive LUN mask.
+        ``by`` has a restrictive LUN mask, or if another session owns a quorum disk.
 
         Without ``lun``, the states apply to every LU. With it, they apply to the LUs that share the groups of that LU.
         """
-        if by is not None and by in self._masks and self._masks[by].is_restrictive:
-            # ALUA states apply to all LUs, including those that this nexus may not see or write.
+        if by is not None and not self._can_set_access_states(by):
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS)
 
         status = StatusCode.ALTERED_IMPLICITLY if by is None else StatusCode.ALTERED_BY_COMMAND
@@ -238,6 +237,18 @@ class DeviceServer:
             for lu in self.logical_units.values():
                 lu.announced_groups.pop(by, None)  # the requester knows the new states
         self._announce_access_changes()
+
+    def _can_set_access_states(self, nexus: ITNexus) -> bool:
+        """Return False if the states would also apply to an LU that ``nexus`` may not see or write."""
+        if nexus in self._masks and self._masks[nexus].is_restrictive:
+            return False
+
+        for lu in self.logical_units.values():
+            if lu.pair is not None and lu.pair.is_quorum:
+                is_reserved = lu.reservation.scsi2_holder not in (None, nexus)
+                if is_reserved or lu.pair.owner_status(nexus) is not _GOOD:
+                    return False
+        return True
 
     def _announce_access_changes(self) -> None:
         for lu in self.logical_units.values():

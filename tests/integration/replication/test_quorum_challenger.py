@@ -91,3 +91,17 @@ def test_only_the_owner_changes_the_unit(
     assert owner.send("2a 00 00000000 00 0001 00", write=bytes(512)).is_good
     assert owner.send(CHANGES_OF_THE_UNIT["STOP"]).is_good
     assert owner.send(START).is_good
+
+
+@pytest.mark.parametrize("site_name", ["a", "b"])
+def test_loser_cannot_make_the_owners_port_unavailable(
+    quorum: tuple[TwoSites, int], owner: Device, site_name: str
+) -> None:
+    """The port groups are those of all LUNs, so the command need not address the quorum disk."""
+    sites, lun = quorum
+    site = getattr(sites, site_name)
+    descriptors = bytes(4) + bytes((0x03, 0, 0, site.ports[0].number))
+    reply = site.device(1 - lun).send("a4 0a 00000000 00000008 0000", write=descriptors)
+
+    assert reply.sense == "5/20/02"
+    assert owner.send(RESERVE).is_good
