@@ -46,9 +46,9 @@ class ShimConfig:
     token: ShimToken | None = None
     """The token of the one host that the shim serves. Without one, the shim needs a hand-written access rule."""
     trace: TraceLevel = TraceLevel.OFF
-    remote_source: str | None = None
-    """The address from which the shim relays other machines to an array on loopback, whose rules could not tell them
-    from local hosts otherwise."""
+    source_address: str | None = None
+    """The address from which the shim relays hosts to an array on loopback, so that its rules can tell them from the
+    users of its own machine."""
 
     @classmethod
     def from_token(cls, token: ShimToken, listen: Address = DEFAULT_LISTEN) -> "ShimConfig":

@@ -19,11 +19,12 @@ from initiator_shim.relay.splice import SplicePipe
 from initiator_shim.tracing import ShimTrace
 from storage_model.errors import PairvolError, UserError, fix_for_listening
 from storage_model.nexus import ITNexus, normalise_name
-from storage_model.options.address import Address, is_loopback
+from storage_model.options.address import Address
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
 from storage_model.process.input_throttle import InputThrottle
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
 from storage_model.process.tcp import listen
+from storage_model.protocol.pair_cdb import is_host_name
 
 # Each host connection also needs a socket to the array. Together they stay below the usual limit of 1024 file
 # descriptors. Few discovery sessions are needed, because each lasts only milliseconds.
@@ -82,7 +83,7 @@ class ShimPortal:
 
     ``advertise`` is the address given to hosts; if it is None, the local address of each connection is used.
     ``served_host`` is the initiator name of the shim's own host, or "" if the shim has no token. ``deadline`` is the
-    time limit of one RESERVE, in seconds. ``trace`` and ``remote_source`` are those of ``ShimConfig``.
+    time limit of one RESERVE, in seconds. ``trace`` and ``source_address`` are those of ``ShimConfig``.
     """
 
     def __init__(
@@ -95,7 +96,7 @@ class ShimPortal:
         advertise: Address | None = None,
         served_host: str = "",
         trace: TraceLevel = TraceLevel.OFF,
-        remote_source: str | None = None,
+        source_address: str | None = None,
     ) -> None:
         self._array = array
         self._deadline = deadline
@@ -105,7 +106,7 @@ class ShimPortal:
         self._advertise = advertise
         self._served_host = served_host
         self.trace = ShimTrace(trace)
-        self._remote_source = remote_source
+        self._source_address = source_address
 
         self.receive_buffer = memoryview(bytearray(RECEIVE_BUFFER_BYTES))  # shared by all connections
         self._splice_pipe: SplicePipe | None = None
@@ -178,6 +179,8 @@ class ShimPortal:
         name = None
         if not relay.is_discovery:
             name = relay.nexus.initiator_name
+            if self._source_address is not None and not is_host_name(name):  # it would count as the others' shim
+                return "the initiator name is that of a shim or of pairvol's commands"
             self._redirects.pop(relay.initiator_name, None)
         return self._limits.admit_session(connection.host, connection, relay.chap_user, name)
 
@@ -220,9 +223,8 @@ class ShimPortal:
         if redirect is not None and asyncio.get_running_loop().time() < redirect.expires_at:
             address = redirect.address
 
-        source = None if is_loopback(connection.host) else self._remote_source
         try:
-            await connection.connect_array(address, _CONNECT_TIMEOUT_SECONDS, source)
+            await connection.connect_array(address, _CONNECT_TIMEOUT_SECONDS, self._source_address)
         except (OSError, TimeoutError) as error:
             connection.close(f"the array at {address} is unreachable: {str(error) or 'connection timed out'}")
 

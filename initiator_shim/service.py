@@ -69,7 +69,7 @@ async def serve_shim(
         config.advertise,
         served_host,
         config.trace,
-        config.remote_source,
+        config.source_address,
     )
 
     async with AsyncExitStack() as cleanup:

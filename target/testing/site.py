@@ -27,7 +27,7 @@ from target.testing.array import IscsiArray, expand_host_name
 _REQUEST_TIMEOUT_SECONDS = 30.0
 _ANY_PORT = Address("127.0.0.1", 0)
 REMOTE_SOURCE = "127.0.0.254"
-"""The address from which a site's shared shim relays the hosts on other machines."""
+"""The address from which a site's shared shim relays the hosts at its given portal."""
 
 
 class _Login(NamedTuple):
@@ -153,7 +153,9 @@ class Site(IscsiArray):
         """Start the shim of ``shim_urls``. It has no token, because that would admit only one initiator name."""
         array = split_address(self.address)
         config = ShimConfig(portal or _ANY_PORT, array, DEFAULT_DEADLINE_SECONDS, f"site-{self.name}")
-        self.shim_urls = self._start_shim(replace(config, remote_source=REMOTE_SOURCE))
+        if portal is not None:  # a connection from loopback may be a forwarded one, as from QEMU's user network
+            config = replace(config, source_address=REMOTE_SOURCE)
+        self.shim_urls = self._start_shim(config)
 
     def _start_shim(self, config: ShimConfig) -> tuple[str, ...]:
         """Run a shim until the site is closed, and return its URLs."""

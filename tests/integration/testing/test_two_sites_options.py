@@ -11,7 +11,18 @@ from urllib.request import ProxyHandler, build_opener
 import aiomqtt
 import pytest
 
-from pairvol.testing import ActiveActivePair, ArrayPair, Device, UserError
+from pairvol.testing import (
+    ActiveActivePair,
+    ArrayPair,
+    CheckCondition,
+    Device,
+    LoginRefused,
+    PairControlOutCommand,
+    PairOut,
+    Refusal,
+    UserError,
+)
+from storage_model.protocol.pair_cdb import SHIM_INITIATOR_NAME
 from target.testing.harness.processes import ChildProcess, free_port
 
 pytestmark = pytest.mark.slow
@@ -79,6 +90,16 @@ def test_shims_listen_at_the_portals_and_each_site_has_its_web_ui(array_pair_fac
     for address in web_addresses:
         with build_opener(ProxyHandler({})).open(f"http://{address}/metrics") as metrics:
             assert b"pairvol_" in metrics.read()
+
+
+def test_host_at_a_portal_is_neither_an_administrator_nor_a_shim(array_pair_factory: PairFactory) -> None:
+    url = array_pair_factory(portal=choose_addresses()).shim_urls[0]
+    with Device(url) as host, pytest.raises(CheckCondition) as refused:
+        host.execute(PairControlOutCommand(PairOut.SPLIT))
+    assert refused.value.refusal is Refusal.NOT_ADMIN
+
+    with pytest.raises(LoginRefused):
+        Device(url, SHIM_INITIATOR_NAME.format("other"))
 
 
 def test_active_active_arrays_listen_at_the_portals(
