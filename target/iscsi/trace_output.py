@@ -3,6 +3,7 @@
 import logging
 import os
 import stat
+import threading
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
@@ -30,6 +31,7 @@ class Trace:
         self.logs_commands = TRACE_CDB in destinations
         self.is_log_paused = False
         self._sites = sites
+        self._write_lock = threading.Lock()
         self._pair_states: dict[tuple[str, str], str] = {}  # the latest summary, by site and pair
 
         with ExitStack() as opened:
@@ -53,8 +55,9 @@ class Trace:
         now = time.time()
         interface = self._sites.index(site)
         blocks = b"".join(packet_block(packet, now, interface) for packet in packets)
-        for file in self.files:
-            file.write(blocks)
+        with self._write_lock:  # a pipe would mix the long writes of two sites
+            for file in self.files:
+                file.write(blocks)
 
     def close(self) -> None:
         for file in self.files:

@@ -31,7 +31,7 @@ _EPILOG = """\
 OPTION is any option of pairvol serve. The defaults are --volume 64MiB --portal 127.0.0.1:0 --log-level warning.
 With --two-sites, --volume is only a size, and --portal and --http are given once per site. --access, --discovery,
 --login, --trace and --broker apply to both sites. With --quorum, LUN 0 is the quorum disk, LUN 1 is the volume, and all
-URLs and portals lead through shims. If pairvol run is killed, COMMAND and its child processes are ended too.
+URLs and portals lead through shims. If pairvol run is killed, COMMAND is ended too.
 
 examples:
   pairvol run --two-sites --quorum --witness --trace cdb \\
