@@ -9,6 +9,7 @@ leader commits it if a challenge has expired. The challenge/defence protocol is 
 2. The leader starts a timer, unless it has one. It ignores a challenge from an epoch before the owner's win, because
    both hosts reset the disk before a race.
 3. A win or a renewal ends the challenge. No other change of the pair does, so it outlasts a link loss and the resync.
+   A challenge that comes between a RESERVE and the end of its claim starts again after that claim.
 4. After ``QUORUM_DEFENCE_SECONDS`` the challenge has expired, and the leader arms the disk.
 
 An array that has taken over follows the same steps in PSUE (``quorum_state.can_arbitrate_alone``).
@@ -50,6 +51,8 @@ class Arming:
         self._timer: Task[None] | None = None
         self._has_expired = False
         self._worker: Task[None] | None = None
+        self.is_renewal_overtaken: bool | None = None
+        """Whether a challenge has followed the owner's RESERVE whose claim is still to end. None without one."""
 
     @property
     def is_due(self) -> bool:
@@ -68,6 +71,8 @@ class Arming:
         """Challenge the owner of ``epoch``, by default the current one."""
         replica = self._replica
         if replica.identity.is_won_by_claim:
+            if self.is_renewal_overtaken is not None:
+                self.is_renewal_overtaken = True
             self._challenged_epoch = max(self._challenged_epoch or 0, epoch or replica.record.committed.epoch)
             self.update()
 

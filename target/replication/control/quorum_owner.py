@@ -49,6 +49,8 @@ class QuorumOwner:
         shim's claim, which repeats the check.
         """
         replica = self._replica
+        if nexus == replica.owner.current:
+            self.arming.is_renewal_overtaken = False
         if not replica.has_auto_failover:
             return
 
@@ -79,6 +81,7 @@ class QuorumOwner:
         epoch = await self._submit(request)
         if is_renewal:
             self.arming.on_renewed()  # on an armed disk, the owner has won a new epoch
+            self._repeat_overtaking_challenge()
         # If this nexus has withdrawn an earlier claim, the saved list of withdrawals must no longer have it. Otherwise
         # a restart would revoke the new ownership.
         await record_changes.save_withdrawn(replica)
@@ -97,6 +100,13 @@ class QuorumOwner:
         self.arming.on_renewed()  # at once, to stop a split that is not prepared yet
         if self._replica.has_auto_failover and name not in self._replica.saving.withdrawn_claims:
             self._renewing_owner = name
+
+    def _repeat_overtaking_challenge(self) -> None:
+        """Challenge the owner again if a reset has followed its RESERVE, which then is no defence."""
+        is_overtaken = self.arming.is_renewal_overtaken
+        self.arming.is_renewal_overtaken = None
+        if is_overtaken:
+            self.arming.challenge()
 
     def is_acting_owner(self, nexus: ITNexus) -> bool:
         """Return True if ``nexus`` is the one session that acts for the owner, or succeeds its ended session now."""

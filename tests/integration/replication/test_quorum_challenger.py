@@ -105,3 +105,18 @@ def test_loser_cannot_make_the_owners_port_unavailable(
 
     assert reply.sense == "5/20/02"
     assert owner.send(RESERVE).is_good
+
+
+def test_reserve_from_before_a_reset_is_no_defence(array_pair: ArrayPair) -> None:
+    owner, challenger = array_pair.a.host(), array_pair.b.host()
+    assert owner.send(RESERVE).is_good
+
+    # The array has granted the renewal, and the shim's claim follows the reset.
+    with array_pair.a.hold(on="PAIR CONTROL IN") as held:
+        renewal = owner.submit(RESERVE)
+        array_pair.wait_until(lambda: held.hits)
+        challenger.reset()
+    assert renewal.result().is_good
+
+    array_pair.wait_until_armed(timeout=10)
+    assert challenger.send(RESERVE).is_good
