@@ -195,6 +195,9 @@ def _refusal_hint(refused: PairCommandFailed, status: PairStatus) -> str:
     if refused.refusal is Refusal.SUSPENDED_BY_ERROR:
         return "; for the cause and the fix, run pairvol health at the array"
 
+    if status.is_armed:  # another host has just won the race
+        return ""
+
     is_standalone = refused.refusal is Refusal.OWNED and status.state is PairState.PSUE
     if refused.refusal is not Refusal.MIRRORING and not (is_standalone and status.owner):
         return ""
