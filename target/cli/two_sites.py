@@ -3,8 +3,8 @@
 import argparse
 import logging
 import warnings
-from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -15,7 +15,7 @@ from target.cli.array import parse_fault_control
 from target.command_line.array_options import parse_array_arguments
 from target.configuration.access import AccessConfig, check_luns
 from target.configuration.config import ArrayConfig
-from target.configuration.options import apply_options, parse_access_option, parse_volume_option
+from target.configuration.options import apply_options, check_trace_option, parse_access_option, parse_volume_option
 from target.configuration.schema import Origin
 from target.emulator.control.http_control import serving_http_control
 from target.testing.faults import UnusedFaultWarning
@@ -37,28 +37,31 @@ async def running_sites(options: argparse.Namespace) -> AsyncIterator[tuple[TwoS
     control = parse_fault_control(options, allows_faults=True)
     assert control is not None
 
-    # The warnings of the setup and the stop, such as that of a local witness, are normal here.
-    quiet_level = "error" if options.log_level == "warning" else options.log_level
+    setup_filter = _SetupFilter()
+    if options.log_level == "warning":
+        for handler in logging.getLogger().handlers:
+            handler.addFilter(setup_filter)
+
     with (
-        _printing_logs_from(quiet_level),
         warnings.catch_warnings(action="ignore", category=UnusedFaultWarning),  # pairvol run prints these itself
         TemporaryDirectory(prefix="pairvol-") as directory,
         closing(_start_sites(options, Path(directory))) as pair,
         closing(SiteResources(pair)) as resources,
     ):
         async with serving_http_control(resources.list_routes(), *control) as url:
-            with _printing_logs_from(options.log_level):
-                yield pair, url
+            setup_filter.is_hiding = False
+            yield pair, url
+            setup_filter.is_hiding = True
 
 
-@contextmanager
-def _printing_logs_from(level: str) -> Iterator[None]:
-    """Change the least severity that is printed. The arrays' event histories are not affected."""
-    with ExitStack() as stack:
-        for handler in logging.getLogger().handlers:
-            stack.callback(handler.setLevel, handler.level)
-            handler.setLevel(level.upper())
-        yield
+class _SetupFilter(logging.Filter):
+    """Hides the warnings of the setup and the stop, such as that of a local witness. The event histories keep them."""
+
+    is_hiding = True
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        is_about_broker = record.name == "pairvol.events"  # logged only once, at the start
+        return not self.is_hiding or is_about_broker or record.levelno > logging.WARNING
 
 
 def _check_options(options: argparse.Namespace) -> None:
@@ -70,6 +73,9 @@ def _check_options(options: argparse.Namespace) -> None:
             raise UserError(f"--{name} cannot be combined with --quorum", fix="omit one of them")
         if name not in _HONOURED_OPTIONS:
             raise UserError(f"--{name.replace('_', '-')} cannot be combined with --two-sites", fix="omit one of them")
+
+    for text in options.trace or ():
+        check_trace_option(text)
 
     if options.volume and (len(options.volume) > 1 or {",", "="}.intersection(options.volume[0])):
         raise UserError(

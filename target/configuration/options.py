@@ -52,6 +52,9 @@ def apply_options(config: ArrayConfig, options: Mapping[str, Any]) -> ArrayConfi
     config = _override_portals(config, options["portal"] or (), options["advertise"] or (), bool(options["volume"]))
     config = override_addresses(config, http=http, broker=options["broker"])
 
+    for text in options["trace"] or ():
+        check_trace_option(text)
+
     access = tuple(parse_access_option(text, number) for number, text in enumerate(options["access"] or ()))
     check_luns(access, {volume.lun for volume in config.volumes})
     config = replace(config, access=config.access + access, trace=tuple(options["trace"] or ()))
@@ -77,6 +80,12 @@ def override_addresses(
         events = _override(config.events, {"broker": broker}, Origin(option_names=_EVENTS_OPTIONS))
         config = replace(config, events=events)
     return config
+
+
+def check_trace_option(text: str) -> None:
+    """Raise UserError for a ``--trace`` that is a mistyped word, and not the path of a capture."""
+    if text != "cdb" and text.isalnum():
+        raise UserError(f"--trace {text}: must be cdb, or a file name such as {text}.pcapng")
 
 
 def _collect(options: Mapping[str, Any], names: Mapping[str, str]) -> Document:

@@ -120,6 +120,8 @@ def test_control_interface_is_reached_despite_a_proxy(monkeypatch: pytest.Monkey
         (["--check", "--", "true"], 2, "use pairvol config check"),
         (["--two-sites", "--state-dir", "x", "--", "true"], 2, "--state-dir cannot be combined with --two-sites"),
         (["--two-sites", "--volume", "1G,full", "--", "true"], 2, "give only its size"),
+        (["--trace", "cbd", "--", "true"], 2, "must be cdb"),
+        (["--two-sites", "--trace", "cbd", "--", "true"], 2, "must be cdb"),
         (["--quorum", "--", "true"], 2, "add --two-sites"),
         (["--witness", "--", "true"], 2, "add --two-sites"),
         (["--two-sites", "--fence=data", "--", "true"], 2, "give --two-sites --quorum"),
@@ -265,3 +267,9 @@ def test_quorum_disk_with_a_fence_level_needs_the_link() -> None:
         request(control, "POST /link/cut")
         with Device(data_a, retry_unit_attention=True) as disk:
             assert write(disk).sense == "2/04/0A"
+
+
+@pytest.mark.slow
+def test_unreachable_broker_is_reported_although_the_setup_is_quiet() -> None:
+    done = run("run", "--two-sites", f"--broker=mqtt://127.0.0.1:{free_port()}", "--", "true", command=())
+    assert {line.split()[3] for line in done.stderr.splitlines()} == {"pairvol.events:"}
