@@ -253,11 +253,19 @@ class ZeroingVolume(Protocol):
 
 
 @runtime_checkable
+class SlowStore(Protocol):
+    """A backing store that may have to read or write a whole range in order to unmap it."""
+
+    is_unmap_proportional: bool
+    """True if the time of an unmap may grow with its length, as that of a write does."""
+
+
+@runtime_checkable
 class SlowUnmapVolume(Protocol):
-    """A volume on which a long unmap can take many seconds, because it first copies the old data to a snapshot."""
+    """A volume on which a long unmap can take many seconds, because of a snapshot or of a :class:`SlowStore`."""
 
     def is_unmap_slow(self, *, is_first_piece: bool) -> bool:
-        """Return True if the next piece of a range may need such a copy, so that ``UNMAP_PIECE_BYTES`` limits it."""
+        """Return True if the next piece of a range may be slow, so that ``UNMAP_PIECE_BYTES`` limits it."""
         ...
 
     async def skip_holes(self, pieces: Pieces) -> Pieces:

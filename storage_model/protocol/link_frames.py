@@ -325,8 +325,8 @@ class Frame:
         return self.offset_bytes == 1
 
     @property
-    def has_snapshots(self) -> bool:
-        """In the reply to an unmap or to HOLES: True if the sender copies old data to a snapshot before it changes."""
+    def unmaps_slowly(self) -> bool:
+        """In the reply to an unmap or to HOLES: True if the sender needs long unmaps in pieces."""
         return self.offset_bytes == 1
 
     @property

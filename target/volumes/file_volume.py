@@ -32,7 +32,16 @@ from typing import Final, TypeVar
 
 from storage_model.errors import UserError
 from storage_model.pair.zeros import find_zero_mask, split_at_zeros
-from storage_model.volume import Buffer, Extent, FileRange, MediumFailure, SpaceExhausted, VolumeError, Writes
+from storage_model.volume import (
+    UNMAP_PIECE_BYTES,
+    Buffer,
+    Extent,
+    FileRange,
+    MediumFailure,
+    SpaceExhausted,
+    VolumeError,
+    Writes,
+)
 from target.runtime.loop_handoff import Handoff, current_handoff
 from target.runtime.worker_threads import WorkerThreads
 from target.volumes.atomic_write_log import AtomicWriteLog, replay_atomic_write
@@ -145,6 +154,9 @@ class FileVolume:
 
         self._extents = FileExtents(descriptor, block_length)
         self._can_unmap = True
+        self._has_unmapped = False
+        self.is_unmap_proportional = self.is_device
+        """True for a device, which may write zeros at any speed, and for a file without holes (``SlowStore``)."""
         self._atomic_log: AtomicWriteLog | None = None
 
         self._errors = WriteBackErrors(descriptor)
@@ -593,6 +605,17 @@ class FileVolume:
         self._raise_if_writes_lost()
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
+        """Unmap a range, in pieces if that can take long, so that a healthy disk does not count as stalled."""
+        end = offset_bytes + length_bytes
+        while offset_bytes < end:
+            # Only an attempt shows whether a file system can punch holes.
+            is_short = self.is_unmap_proportional or not self._has_unmapped
+            piece_bytes = min(end - offset_bytes, UNMAP_PIECE_BYTES) if is_short else end - offset_bytes
+            await self._unmap_piece(offset_bytes, piece_bytes)
+            self._has_unmapped = True
+            offset_bytes += piece_bytes
+
+    async def _unmap_piece(self, offset_bytes: int, length_bytes: int) -> None:
         def punch() -> None:
             with self._extents.punching_hole():
                 self._retry_if_full(self._punch_hole, offset_bytes, length_bytes)
@@ -813,6 +836,7 @@ class FileVolume:
             if code not in (errno.EOPNOTSUPP, errno.ENOSYS):
                 raise OSError(code, os.strerror(code))
             self._can_unmap = False
+            self.is_unmap_proportional = True
 
         for done in range(0, length_bytes, ZERO_CHUNK_BYTES):
             self._write_zeros(offset_bytes + done, min(ZERO_CHUNK_BYTES, length_bytes - done))

@@ -13,7 +13,7 @@ from target.replication.link.interface import LinkDown
 from target.replication.replica.disk_health import DiskWatchdog
 from target.replication.replica.replica import Replica
 from target.runtime.background_tasks import gather_all
-from target.snapshots.snapshot_volume import has_snapshots
+from target.snapshots.snapshot_volume import unmaps_slowly
 
 MAX_SCANNED_EXTENTS = 32
 """The number of extents after which a search for holes starts no further query. Host writes may be waiting for it."""
@@ -24,11 +24,11 @@ class PeerDiskError(LinkDown):
 
 
 class PeerHoles(NamedTuple):
-    """The peer's answer to HOLES: the result of :func:`find_holes`, and ``Frame.has_snapshots``."""
+    """The peer's answer to HOLES: the result of :func:`find_holes`, and ``Frame.unmaps_slowly``."""
 
     holes: Extents
     searched_to: int
-    has_snapshots: bool
+    unmaps_slowly: bool
 
 
 async def find_holes(volume: Volume | DiskWatchdog, start: int, end: int) -> tuple[Extents, int]:
@@ -58,14 +58,14 @@ async def answer_holes(volume: Volume, frame: Frame) -> Frame:
     """Answer a HOLES frame. Raises RemoteProtocolError or VolumeError."""
     _, end = decode_holes(frame.payload, frame.offset_bytes, volume.size_bytes)
     payload = encode_holes(*await find_holes(volume, frame.offset_bytes, end))
-    return Frame(FrameType.ANSWER, offset_bytes=int(has_snapshots(volume)), payload=payload)
+    return Frame(FrameType.ANSWER, offset_bytes=int(unmaps_slowly(volume)), payload=payload)
 
 
 async def find_peer_holes(replica: Replica, start: int, end: int, flags: int = 0) -> PeerHoles:
     """Run :func:`find_holes` on the S-VOL. Raises LinkDown."""
     reply = await request_done(replica, replica.make_frame(FrameType.HOLES, start, 0, flags, encode_holes((), end)))
     try:
-        return PeerHoles(*decode_holes(reply.payload, start, end), reply.has_snapshots)
+        return PeerHoles(*decode_holes(reply.payload, start, end), reply.unmaps_slowly)
     except RemoteProtocolError as error:
         raise LinkDown(str(error)) from None
 

@@ -53,7 +53,7 @@ from target.replication.replica.unreadable import SKIP_BYTES, SourceUnreadable, 
 from target.runtime import eager
 from target.runtime.background_tasks import BackgroundTasks
 from target.runtime.batching import Batcher
-from target.snapshots.snapshot_volume import SnapshotVolume, has_snapshots
+from target.snapshots.snapshot_volume import SnapshotVolume, unmaps_slowly
 
 # Enum operations are slow in Python 3.11.
 _ZEROS = int(WriteFlag.ZEROS)
@@ -296,7 +296,7 @@ class PrimaryVolume:
         """Return the ``pieces`` that are holes of the S-VOL, which answers only in the same epoch. Raises LinkDown."""
         replica = self._replica
         peer = await find_peer_holes(replica, pieces[0][0], pieces[-1][1])
-        if not (has_snapshots(replica.volume) or peer.has_snapshots):
+        if not (unmaps_slowly(replica.volume) or peer.unmaps_slowly):
             return ()  # an unmap needs no copy, and frees unwritten extents, which only look like holes
         return select_covered(pieces, peer.holes)
 

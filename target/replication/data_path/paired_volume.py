@@ -31,7 +31,7 @@ from target.replication.replica import local_disk
 from target.replication.replica.replica import Replica
 from target.runtime import eager
 from target.runtime.background_tasks import RunningTasks
-from target.snapshots.snapshot_volume import has_snapshots
+from target.snapshots.snapshot_volume import unmaps_slowly
 from target.volumes.zeroing import write_zeros
 
 T = TypeVar("T")
@@ -206,16 +206,16 @@ class PairedVolume:
         await self._write_or_unmap(offset_bytes, length_bytes, None, False, allocate=True)
 
     def is_unmap_slow(self, *, is_first_piece: bool) -> bool:
-        """Return True if either replica has, or may have, a snapshot. A long unmap would then count as a stalled disk.
+        """Return True if either replica unmaps slowly, or may do so. A long unmap would then count as a stalled disk.
 
-        The first piece is always short, because only the reply to it shows whether the peer has a snapshot. The target
+        The first piece is always short, because only the reply to it shows whether the peer is slow. The target
         of a resync has a resync image, and a closed write gate may be the start of a resync.
         """
         replica = self._replica
-        if has_snapshots(replica.volume):
+        if unmaps_slowly(replica.volume):
             return True
         may_resync = replica.state is PairState.COPY or replica.host_gate.close_count > 0
-        return replica.role is PairRole.P_VOL and (is_first_piece or replica.peer.has_snapshots or may_resync)
+        return replica.role is PairRole.P_VOL and (is_first_piece or replica.peer.unmaps_slowly or may_resync)
 
     async def skip_holes(self, pieces: Pieces) -> Pieces:
         """Return the ``pieces`` that need no unmap (``SlowUnmapVolume``). There are none during a pair change."""

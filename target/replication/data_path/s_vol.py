@@ -38,7 +38,7 @@ from target.replication.replica.replica import Replica
 from target.runtime import eager
 from target.runtime.background_tasks import RunningTasks
 from target.runtime.batching import Batcher
-from target.snapshots.snapshot_volume import has_snapshots
+from target.snapshots.snapshot_volume import unmaps_slowly
 from target.volumes.zeroing import write_zeros
 
 log = logging.getLogger("pairvol.pair")
@@ -307,7 +307,7 @@ class SecondaryVolume:
             replica.saving.clean.end_write()
 
         # The reply to an unmap reports snapshots in its offset field, so that the peer keeps its unmaps short.
-        return Frame(FrameType.ANSWER, offset_bytes=int(frame.flags & _ZEROS and has_snapshots(replica.volume)))
+        return Frame(FrameType.ANSWER, offset_bytes=int(frame.flags & _ZEROS and unmaps_slowly(replica.volume)))
 
     async def _apply_write(self, frame: Frame) -> None:
         """Apply the peer's write, batch of writes or unmap to the S-VOL. Raises VolumeError."""

@@ -32,8 +32,8 @@ class PeerState:
         At fence level *status*, the P-VOL accepts unmirrored writes only while this is True.
         """
 
-        self.has_snapshots = False
-        """True if the peer's replica had a snapshot when it last acknowledged an unmap."""
+        self.unmaps_slowly = False
+        """True if the peer's replica was slow to unmap when it last acknowledged an unmap."""
         self.objections = PeerStatusFlag.NONE
         """The ``objections`` of the peer's last status, until a resync starts."""
         self.lacks_image_room = False
@@ -95,7 +95,7 @@ class PeerState:
 
     def note_unmapped(self, reply: Frame) -> None:
         """Record the peer's reply to a mirrored unmap."""
-        self.has_snapshots = reply.has_snapshots
+        self.unmaps_slowly = reply.unmaps_slowly
 
     def note_superseded_writes(self, *, has_any: bool) -> None:
         """Record whether the peer accepted writes of its own although this array took over. That is a split brain."""

@@ -113,7 +113,7 @@ async def test_peer_with_a_snapshot_that_its_holes_did_not_report_still_gets_sho
     await take_snapshot(pair.b)
     volume = pair.b.replica.volume
     with (
-        patch.object(holes, "has_snapshots", return_value=False),  # as if it were taken after that reply
+        patch.object(holes, "unmaps_slowly", return_value=False),  # as if it were taken after that reply
         patch.object(volume, "unmap", wraps=volume.unmap) as unmap,
     ):
         await discard(pair.a)
