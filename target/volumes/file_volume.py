@@ -155,6 +155,11 @@ class FileVolume:
         self._extents = FileExtents(descriptor, block_length)
         self._can_unmap = True
         self._has_unmapped = False
+        self._zeroing: set[Callable[[], None]] = set()
+        """The queued or running calls of fallocate(2), during which no I/O runs on the event loop.
+
+        They hold a lock that even a read with RWF_NOWAIT needs if it misses the cache, or starts the readahead.
+        """
         self.is_unmap_proportional = self.is_device
         """True for a device, which may write zeros at any speed, and for a file without holes (``SlowStore``)."""
         self._atomic_log: AtomicWriteLog | None = None
@@ -366,7 +371,7 @@ class FileVolume:
 
     def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
         """Read without blocking if the whole range is cached, else return None (``DirectVolume``)."""
-        if length_bytes > _MAX_ZERO_COPY_BYTES or not (self._supports_nowait or self._is_in_memory):
+        if self._zeroing or length_bytes > _MAX_ZERO_COPY_BYTES or not (self._supports_nowait or self._is_in_memory):
             return None
 
         if self._is_in_memory:
@@ -387,6 +392,8 @@ class FileVolume:
 
     def readv_now(self, offset_bytes: int, buffers: list[memoryview]) -> bool:
         """Fill the buffers without blocking if the whole range is cached; return success (``VectoredVolume``)."""
+        if self._zeroing:
+            return False
         try:
             done = (os.preadv if self._is_in_memory else read_cached)(self._descriptor, buffers, offset_bytes)
         except OSError:
@@ -397,13 +404,13 @@ class FileVolume:
         self, extents: Sequence[tuple[int, int]], done: Callable[[Sequence[Buffer] | Exception], None]
     ) -> bool:
         """Start small reads that are probably not cached (``BatchVolume``)."""
-        if not self._supports_nowait or max(length for _, length in extents) > _MAX_INLINE_BYTES:
+        if self._zeroing or not self._supports_nowait or max(length for _, length in extents) > _MAX_INLINE_BYTES:
             return False
         return self._uncached_reads is not None and self._uncached_reads.submit(extents, done)
 
     def file_range_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
         """Return a FileRange for a zero-copy send if the whole range is cached, else None (``DirectVolume``)."""
-        if length_bytes > _MAX_ZERO_COPY_BYTES:
+        if self._zeroing or length_bytes > _MAX_ZERO_COPY_BYTES:
             return None
         if not (self._is_in_memory or self._cache.is_cached(offset_bytes, length_bytes)):
             return None
@@ -473,7 +480,7 @@ class FileVolume:
         A write waits if the disk is stalled or throttled, or for a read-modify-write. If a page is evicted between this
         check and the write, the handoff limits the stall of the event loop.
         """
-        if self._is_writing_inline or self._handoff is None:
+        if self._is_writing_inline or self._zeroing or self._handoff is None:
             return None
         if self._write_in_threads_until and monotonic() < self._write_in_threads_until:
             return None
@@ -512,7 +519,7 @@ class FileVolume:
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         """Read a range, on the event loop as far as it is small and cached, and otherwise in a worker thread."""
         if length_bytes <= _MAX_INLINE_BYTES:
-            if self._supports_nowait:
+            if self._supports_nowait and not self._zeroing:
                 buffer = bytearray(length_bytes)
                 try:
                     done = read_cached(self._descriptor, (buffer,), offset_bytes)
@@ -620,10 +627,25 @@ class FileVolume:
             with self._extents.punching_hole():
                 self._retry_if_full(self._punch_hole, offset_bytes, length_bytes)
 
-        await self._modify(offset_bytes, length_bytes, punch)
+        await self._zero(offset_bytes, length_bytes, punch)
 
     async def write_zeros(self, offset_bytes: int, length_bytes: int) -> None:
-        await self._modify(offset_bytes, length_bytes, partial(self._allocate_zeros, offset_bytes, length_bytes))
+        await self._zero(offset_bytes, length_bytes, partial(self._allocate_zeros, offset_bytes, length_bytes))
+
+    async def _zero(self, offset_bytes: int, length_bytes: int, work: Callable[[], None]) -> None:
+        def run() -> None:
+            try:
+                work()
+            finally:
+                self._zeroing.discard(work)  # here, because the thread outlasts an aborted command
+
+        if not self._is_in_memory:
+            self._zeroing.add(work)
+        try:
+            await self._modify(offset_bytes, length_bytes, run)
+        except VolumeError:
+            self._zeroing.discard(work)  # it may not have reached a thread
+            raise
 
     async def read_allocated(
         self, extents: Sequence[tuple[int, int]], *, is_uncached: bool

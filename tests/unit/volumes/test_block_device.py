@@ -1,6 +1,8 @@
 """Volumes backed by block devices, tested on loop devices."""
 
+import asyncio
 import os
+import threading
 from pathlib import Path
 
 import pytest
@@ -11,6 +13,7 @@ from target.array.backends import has_atomic_writes
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.memory_store import MemorySideFiles
 from target.snapshots.snapshot_volume import SnapshotVolume
+from target.volumes import file_volume
 from target.volumes.file_volume import FileVolume
 from tests.support.loop_device import LOOP_BYTES, AttachLoop
 
@@ -113,3 +116,26 @@ def test_missing_device_is_not_created_as_a_file() -> None:
     with pytest.raises(UserError, match="block device /dev/mapper/missing-pairvol: no such device"):
         FileVolume.open("/dev/mapper/missing-pairvol", SIZE, create=True)
     assert not Path("/dev/mapper/missing-pairvol").exists()
+
+
+async def test_no_io_runs_on_the_event_loop_during_a_discard(
+    attach_loop: AttachLoop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If the device hangs, even a read with RWF_NOWAIT would wait for the discard, and so freeze the array."""
+    volume = FileVolume.open(attach_loop())
+    await volume.write(SIZE - 4096, b"x" * 4096)
+    has_recovered = threading.Event()
+    monkeypatch.setattr(volume, "_punch_hole", lambda *_: has_recovered.wait(30))
+
+    discard = asyncio.create_task(volume.unmap(0, 4096))
+    await asyncio.sleep(0)
+    with monkeypatch.context() as patched:
+        patched.setattr(file_volume, "read_cached", None)  # a call would raise TypeError
+        assert volume.read_now(SIZE - 4096, 4096) is None
+        assert not volume.readv_now(SIZE - 4096, [memoryview(bytearray(4096))])
+        assert await volume.read(SIZE - 4096, 4096) == b"x" * 4096
+
+    has_recovered.set()
+    await discard
+    assert volume.read_now(SIZE - 4096, 4096) == b"x" * 4096
+    await volume.close()
