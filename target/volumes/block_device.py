@@ -42,6 +42,19 @@ def is_block_device(path: Path) -> bool:
         return False
 
 
+def can_punch_holes(path: Path) -> bool:
+    """Return False for a block device without WRITE ZEROES, such as a thin LV. Blocks.
+
+    An unmap must read its whole range there, and frees no space. BLKDISCARD would not promise zeros afterwards.
+    """
+    if not is_block_device(path):
+        return True
+    number = path.stat().st_rdev
+    device = Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}").resolve()
+    disk = device.parent if (device / "partition").exists() else device
+    return _read_sysfs(disk / "queue/write_zeroes_max_bytes") != "0"
+
+
 def is_missing_device(path: Path) -> bool:
     """Return whether ``path`` is a nonexistent name in /dev: probably a typo, and a file created there is in RAM."""
     real = Path(os.path.realpath(path))
@@ -58,7 +71,8 @@ def check_device(descriptor: int, path: Path, size_bytes: int | None, block_leng
     (sector,) = struct.unpack("i", fcntl.ioctl(descriptor, _BLKSSZGET, bytes(4)))
     if block_length % sector:
         raise UserError(
-            f"block device {path}: its block size is {sector}, not {block_length}", fix=f"set block={sector}"
+            f"block device {path}: its block size is {sector}, not {block_length}",
+            fix=f"give a new volume {sector}-byte blocks, or use a file in a file system on that device",
         )
 
     if size_bytes is None:
@@ -66,7 +80,7 @@ def check_device(descriptor: int, path: Path, size_bytes: int | None, block_leng
     if not 0 < size_bytes <= device_bytes:
         raise UserError(
             f"block device {path}: it has {device_bytes} bytes, not the {size_bytes} of the volume",
-            fix="omit the size, or choose another device",
+            fix="choose a larger device, or a smaller size for a new volume",
         )
     return size_bytes
 
