@@ -462,6 +462,8 @@ class SiteFacts(Message, frozen=True):
     schedules: tuple[ScheduleStatus, ...] = ()
     vault: VaultFacts | None = None
     unavailable_addresses: tuple[UnavailableAddress, ...] = ()
+    unstable_hosts: tuple[str, ...] = ()
+    """The initiators that keep losing their sessions with this array."""
 
     @property
     def name(self) -> str:

@@ -249,6 +249,7 @@ class HealthMonitor:
         self._volumes = array.volumes
         self._remote = array.remote
         self._access = array.portal.access
+        self._session_losses = array.portal.session_losses
         self._list_initiators = array.list_initiators
         self._list_quorum_hosts = partial(list_quorum_hosts, array.portal)
         self._events = array.history
@@ -467,6 +468,7 @@ class HealthMonitor:
             schedules=remote.schedules,
             vault=remote.vault,
             unavailable_addresses=tuple(list_unavailable_addresses(remote.sockets, config)),
+            unstable_hosts=tuple(self._session_losses.list_unstable_hosts(time.monotonic())),
         )
 
         if (peer := remote.peer) is None:

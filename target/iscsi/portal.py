@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from time import monotonic
 
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
@@ -13,7 +14,7 @@ from storage_model.options.address import Address, split_address
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
 from storage_model.process.input_throttle import InputThrottle
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
-from storage_model.protocol.pair_cdb import is_shim_name
+from storage_model.protocol.pair_cdb import is_host_name, is_shim_name
 from storage_model.protocol.pair_status import PairStatus
 from target.iscsi.access import AccessControl, AccessRule
 from target.iscsi.events import Limits, ScsiTarget, TargetDescription
@@ -21,6 +22,7 @@ from target.iscsi.outstanding_commands import BufferUsage
 from target.iscsi.portal_groups import PortalGroup, target_addresses
 from target.iscsi.portal_hooks import PortalHooks
 from target.iscsi.session import SessionKey, SessionTable
+from target.iscsi.session_losses import LIKELY_CAUSES, SessionLosses
 from target.iscsi.trace_output import Trace
 from target.iscsi.tracing import TracedConnection
 from target.iscsi.transport import PortalConnection, ReceiveBuffers, socket_address
@@ -30,6 +32,7 @@ from target.runtime.background_tasks import RunningTasks
 from target.scsi.unit.lun_mask import LunMask, Role
 
 log = logging.getLogger("pairvol.iscsi")
+_event_log = logging.getLogger("pairvol.array")  # unlike logins, its lines are kept for pairvol events
 
 RESPONSE_BUFFER_BYTES = 1 << 20
 _SOLE_SENDER_RECEIVES = 64
@@ -106,6 +109,7 @@ class IscsiPortal:
         self.peer_portals: Mapping[str, int] = {}
         """The group tags of this target's portals at another array, by address. SendTargets reports them last."""
         self.sessions: SessionTable[PortalConnection] = SessionTable()
+        self.session_losses = SessionLosses()
         self._servers: list[asyncio.Server] = []
         self._listeners: dict[ListeningSocket, int] = {}  # the portal group tag of each
         self._unix_socket: Path | None = None
@@ -339,6 +343,11 @@ class IscsiPortal:
     def track_task(self, task: "asyncio.Task[None]") -> None:
         """Keep a strong reference to ``task`` until it finishes, because asyncio holds only a weak one."""
         self._tasks.add(task)
+
+    def record_session_loss(self, nexus: ITNexus) -> None:
+        """Count a session that a host has lost, and log the host once that keeps happening."""
+        if is_host_name(nexus.initiator_name) and self.session_losses.record(nexus, monotonic()):
+            _event_log.warning("host %s: keeps losing its session; %s", nexus.initiator_name, LIKELY_CAUSES)
 
     def remove_connection(self, connection: PortalConnection) -> None:
         """Unregister a closed connection and release its share of the connection limits."""

@@ -243,6 +243,7 @@ class PortalConnectionOwner(Protocol):
     def admit(self, connection: "PortalConnection", /) -> bool: ...
     def log_in(self, connection: "PortalConnection", nexus: ITNexus | None, account: str, /) -> str: ...
     def remove_connection(self, connection: "PortalConnection", /) -> None: ...
+    def record_session_loss(self, nexus: ITNexus, /) -> None: ...
     def describe_target(self, tag: int, local_address: str, /) -> TargetDescription: ...
     def new_connection_limits(self) -> Limits: ...
     def is_contended(self, now: float, /) -> bool: ...
@@ -514,10 +515,17 @@ class PortalConnection(asyncio.BufferedProtocol):
         for timer in (self._timer, self._linger_timer):
             if timer is not None:
                 timer.cancel()
+        if exc is not None:
+            self._record_loss()
         if self._connection is not None:
             self._connection.end("")
             self._pump([])  # logs the end of the connection
             self._start(self._clean_up(), lambda _: None)
+
+    def _record_loss(self) -> None:
+        """Count the end of this session as a loss, unless it was closing anyway."""
+        if self._session is not None and self._connection is not None and self._connection.can_respond:
+            self._portal.record_session_loss(self._session[1])
 
     def pause_writing(self) -> None:
         self._has_unsent = True
@@ -827,6 +835,7 @@ class PortalConnection(asyncio.BufferedProtocol):
             if other._login_number > self._login_number:  # that login has overtaken this one while it was waiting
                 connection.end("session reinstated by a new login")
                 return
+            other._record_loss()
             other.end("session reinstated by a new login")
             other.abort()
             await other.closed.wait()

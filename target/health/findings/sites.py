@@ -23,6 +23,7 @@ from target.api.site_facts import (
 )
 from target.configuration.rules import find_shared_luns
 from target.health.findings.snapshots import suggest_freeing_space
+from target.iscsi.session_losses import LIKELY_CAUSES
 
 LOW_SPACE_RATIO = 0.05
 STATE_DIRECTORY_RESERVE_BYTES = 256 << 20
@@ -51,6 +52,8 @@ def check_site(site: SiteFacts) -> Iterator[Finding]:
         yield Finding(Kind.ISOLATED, name, "self-fenced", detail, site.isolation_since, site=name)
     if site.join_problem:
         yield Finding(Kind.NOT_JOINED, name, "has not joined the other site", site.join_problem, site=name)
+    for host in site.unstable_hosts:
+        yield Finding(Kind.HOST_RECONNECTING, host, f"keeps losing its session to {name}", LIKELY_CAUSES, site=name)
 
     for problem in site.catalog_problems:
         peer = site.link and (site.link.peer_site or site.link.peer_serial)
