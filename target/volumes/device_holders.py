@@ -15,6 +15,8 @@ class Holder(NamedTuple):
 
     description: str
     command: str
+    prevention: str = "see global_filter in installation.md"
+    """The way to keep it off the device at the next boot."""
 
 
 def list_holders(path: Path) -> list[Holder]:
@@ -44,8 +46,15 @@ def _describe(device: Path) -> Iterator[Holder]:
         yield Holder(f"md RAID /dev/{device.name}", format_command("mdadm --stop /dev/{}", device.name))
     elif (device / "dm").is_dir():
         name = (device / "dm/name").read_text(errors="replace").strip()
+        uuid = (device / "dm/uuid").read_text(errors="replace").strip()
+        if uuid.startswith("mpath-"):
+            wwid = uuid.removeprefix("mpath-")
+            prevention = f'add wwid "{wwid}" to the section blacklist of /etc/multipath.conf'
+            yield Holder(f"multipathd's map {name}", format_command("multipath -f {}", name), prevention)
+            return
+
         description = f"/dev/mapper/{name}"
-        if (device / "dm/uuid").read_bytes().startswith(b"LVM-"):
+        if uuid.startswith("LVM-"):
             group = re.split("(?<!-)-(?!-)", name)[0].replace("--", "-")  # the name is GROUP-VOLUME
             description = f"LVM volume group {group}"
         # Not vgchange -an, because a filter may hide the group, or the machine may have one of the same name.

@@ -78,7 +78,7 @@ def _explain_busy_device(path: Path) -> UserError:
     commands = " && ".join(each.command for each in holders)
     return UserError(
         f"in use by {list_names(sorted({each.description for each in holders}))}",
-        fix=f"unless this machine needs that, run {commands}; for the next boot, see global_filter in installation.md",
+        fix=f"unless this machine needs that, run {commands}; for the next boot, {holders[-1].prevention}",
     )
 
 
