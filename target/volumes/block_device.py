@@ -72,7 +72,7 @@ def check_device(descriptor: int, path: Path, size_bytes: int | None, block_leng
     if block_length % sector:
         raise UserError(
             f"block device {path}: its block size is {sector}, not {block_length}",
-            fix=f"give a new volume {sector}-byte blocks, or use a file in a file system on that device",
+            fix=f"give a new volume --block {sector}, or block={sector}; for another, use a file on that device",
         )
 
     if size_bytes is None:

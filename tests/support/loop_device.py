@@ -2,8 +2,9 @@
 
 import os
 import subprocess
+import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -34,6 +35,30 @@ def loop_devices(losetup: str, file: Path) -> Iterator[AttachLoop]:
     finally:
         for device in devices:
             subprocess.run([losetup, "--detach", device], check=True)
+
+
+MakeDevice = Callable[..., Path]
+"""Function that returns a new loop device; see :func:`memory_devices`."""
+
+
+@pytest.fixture(name="make_device")
+def memory_devices(tmp_path: Path, require_root: None, require_tool: Callable[[str], str]) -> Iterator[MakeDevice]:
+    """``make_device(MEBIBYTES, sector=512, can_zero=True)`` returns a new loop device in memory.
+
+    Without ``can_zero``, the device has no WRITE ZEROES, like a thin LV, because ramfs cannot punch holes.
+    """
+
+    def make(mebibytes: int, *, sector: int = 512, can_zero: bool = True) -> Path:
+        directory = Path(tempfile.mkdtemp(dir=tmp_path))
+        subprocess.run(["mount", "-t", "tmpfs" if can_zero else "ramfs", "none", directory], check=True)
+        stack.callback(subprocess.run, ["umount", "--lazy", directory], check=True)
+
+        attach = stack.enter_context(loop_devices(require_tool("losetup"), directory / "disk"))
+        os.truncate(directory / "disk", mebibytes << 20)
+        return attach("--sector-size", str(sector))
+
+    with ExitStack() as stack:
+        yield make
 
 
 @pytest.fixture(name="disk")
