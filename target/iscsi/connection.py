@@ -378,7 +378,7 @@ class Connection:
             self._ping_timeout = self._limits.probe_timeout if self._is_probe_requested else self._limits.nop_timeout
             self._is_probe_requested = False
             self._pinged_at = now
-            self.send_ping()
+            self._send_nop_in(wants_reply=not self._is_data_owed)  # any PDU counts as the reply, also the owed data
 
     def set_login_deadline(self, now: float | None) -> None:
         """Restart the timeout of a login or logout at ``now``. None suspends it while the target holds the login."""
@@ -401,12 +401,34 @@ class Connection:
             self.process(raw)
 
     def send_ping(self) -> None:
-        """Send a NOP-In that asks for a reply, which is reported as ``PingAnswered``."""
-        if self.phase is Phase.FULL_FEATURE:
-            self._ping_ttt = (self._ping_ttt + 1) % RESERVED_TAG
-            self._outgoing.send(
-                NopInPdu(NO_LUN, RESERVED_TAG, self._ping_ttt, self._outgoing.stat_sn, *self._cmd_sn_window)
-            )
+        """Send a NOP-In that asks for a reply, which is reported as ``PingAnswered``.
+
+        libiscsi 1.19 closes its connection if it must reply while it has Data-Out queued. So the ping waits until the
+        initiator has sent the data that it owes, and no further R2T is sent until then or :meth:`cancel_ping`.
+        """
+        if self._tasks is not None and self._is_data_owed:
+            self._send_nop_in(wants_reply=False)  # a host that has closed its socket still resets the connection
+            self._tasks.hold_r2ts(self._send_nop_in)
+        else:
+            self._send_nop_in()
+
+    def cancel_ping(self) -> None:
+        """Drop a ping that is still waiting for Data-Out, so that one unanswered R2T cannot block other writes."""
+        if self._tasks is not None and self.phase is Phase.FULL_FEATURE:
+            self._tasks.resume_r2ts()
+
+    @property
+    def _is_data_owed(self) -> bool:
+        return self._tasks is not None and self._tasks.is_data_owed
+
+    def _send_nop_in(self, *, wants_reply: bool = True) -> None:
+        if self.phase is not Phase.FULL_FEATURE:
+            return
+
+        ttt = RESERVED_TAG
+        if wants_reply:
+            ttt = self._ping_ttt = (self._ping_ttt + 1) % RESERVED_TAG
+        self._outgoing.send(NopInPdu(NO_LUN, RESERVED_TAG, ttt, self._outgoing.stat_sn, *self._cmd_sn_window))
 
     @property
     def last_received(self) -> float:

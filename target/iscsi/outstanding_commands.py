@@ -183,6 +183,7 @@ class OutstandingCommands:
         self._data_in_reserved = 0
         self._data_out_reserved = 0
         self._last_ttt = 0
+        self._on_no_data_owed: Callable[[], None] | None = None  # set while R2Ts are held
 
         # With zero-copy send, the file may change until the initiator has received the data. That is allowed because
         # concurrent reads and writes are unordered, unless the initiator uses a task attribute other than SIMPLE.
@@ -400,6 +401,7 @@ class OutstandingCommands:
         """Return this connection's reservations to the shared buffer budget, even if its commands are still running."""
         self._buffer_usage.used_bytes -= self._data_in_reserved + self._data_out_reserved
         self._buffer_usage = BufferUsage()
+        self._on_no_data_owed = None  # it refers to the connection
 
     def find_data_out_buffer(self, bhs: bytes, length: int) -> memoryview | None:
         """Return the buffer into which an expected Data-Out PDU's data can be received; None for any other PDU.
@@ -429,11 +431,33 @@ class OutstandingCommands:
             self._on_transfer_done(command, transfer)
             if self._has_barrier:
                 self._enable_dormant()
+            if self._on_no_data_owed is not None:
+                self._send_r2ts()
         elif pdu.final:
             self._send_r2ts()
 
+    @property
+    def is_data_owed(self) -> bool:
+        """Whether the initiator has yet to end a Data-Out sequence, solicited or not."""
+        return any(each.transfer is not None and each.transfer.has_open_burst for each in self._commands.values())
+
+    def hold_r2ts(self, on_no_data_owed: Callable[[], None]) -> None:
+        """Send no R2T until the open Data-Out sequences have ended. Then call ``on_no_data_owed``, and resume."""
+        self._on_no_data_owed = on_no_data_owed
+
+    def resume_r2ts(self) -> None:
+        """End :meth:`hold_r2ts` without its callback."""
+        self._on_no_data_owed = None
+        self._send_r2ts()
+
     def _send_r2ts(self) -> None:
         """Send all R2Ts that the buffer limits allow, oldest command first."""
+        if (callback := self._on_no_data_owed) is not None:
+            if self.is_data_owed:
+                return
+            self._on_no_data_owed = None
+            callback()
+
         limit = self._limits.data_out_bytes
         is_full = False
         for itt, command in self._soliciting.items():
@@ -620,7 +644,8 @@ class OutstandingCommands:
             if transfer.is_buffer_reserved:
                 self._data_out_reserved -= transfer.expected_length
                 self._buffer_usage.used_bytes -= transfer.expected_length
-                self._send_r2ts()  # other writes may be waiting for this space
+            if transfer.is_buffer_reserved or self._on_no_data_owed is not None:
+                self._send_r2ts()  # other writes may be waiting for this space, or for this command's data
         return True
 
     def _end_aborted(self, aborted: Sequence[OutstandingCommand]) -> None:

@@ -87,10 +87,13 @@ class SessionPing:
         self._sent_at = float("-inf")
         self._reply: asyncio.Future[bool] | None = None
 
-    async def confirm(self, send: Callable[[], None], last_received: Callable[[], float]) -> bool:
+    async def confirm(
+        self, send: Callable[[], None], cancel: Callable[[], None], last_received: Callable[[], float]
+    ) -> bool:
         """Return True if the initiator sends anything after this call, within ``PING_TIMEOUT_SECONDS``.
 
-        ``send`` sends a NOP-In. ``last_received`` returns the event loop's time of the initiator's latest PDU.
+        ``send`` sends a NOP-In, and ``cancel`` is called if that times out. ``last_received`` returns the event loop's
+        time of the initiator's latest PDU.
         """
         loop = asyncio.get_running_loop()
         asked_at = loop.time()
@@ -103,7 +106,7 @@ class SessionPing:
                 return False
             self._ended = asyncio.Event()
             self._sent_at = asked_at
-            loop.call_later(PING_TIMEOUT_SECONDS, self._on_timeout, self._ended)
+            loop.call_later(PING_TIMEOUT_SECONDS, self._on_timeout, self._ended, cancel)
             send()
 
         if self._ended is not None:  # None if send() has ended the connection
@@ -130,9 +133,11 @@ class SessionPing:
         if ended is not None:
             ended.set()
 
-    def _on_timeout(self, ping: asyncio.Event) -> None:
+    def _on_timeout(self, ping: asyncio.Event, cancel: Callable[[], None]) -> None:
         if ping is self._ended:
             self._end_confirmation()
+            if self._reply is None:  # otherwise the ping is shared with a caller that has its own timeout
+                cancel()
 
 
 class ReceiveBuffers:
@@ -695,12 +700,17 @@ class PortalConnection(asyncio.BufferedProtocol):
     async def confirm_alive(self) -> bool:
         """Return True if the initiator replies to a NOP-In."""
         return await self.ping.confirm(
-            self.send_ping, lambda: self._connection.last_received if self._connection else 0
+            self.send_ping, self._cancel_ping, lambda: self._connection.last_received if self._connection else 0
         )
 
     def send_ping(self) -> None:
         if self._connection is not None:
             self._connection.send_ping()
+            self._resume()
+
+    def _cancel_ping(self) -> None:
+        if self._connection is not None:
+            self._connection.cancel_ping()
             self._resume()
 
     def abort(self) -> None:

@@ -77,8 +77,12 @@ class WriteTransfer:
         self._next_r2t_offset = len(immediate) if final else first_burst
 
     @property
+    def has_open_burst(self) -> bool:
+        return self._unsolicited is not None or bool(self._bursts)
+
+    @property
     def is_done(self) -> bool:
-        if self._unsolicited is not None or self._bursts:
+        if self.has_open_burst:
             return False
         return self.failure is not None or self._received >= self.expected_length
 
