@@ -386,7 +386,7 @@ class Restores:
 
         async def mark_changes(list_changes: ListChanges) -> None:
             restore.check_wanted()
-            await pairs.mark_changes(list_changes)
+            await pairs.mark_changes(list_changes, is_coarse=source.has_coarse_changes)
 
         await pairs.suspend(asyncio.sleep, asyncio.get_running_loop().time)
         async with pairs.locked():

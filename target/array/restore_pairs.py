@@ -120,10 +120,13 @@ class RestoredPairs:
                 _check_usable(replica, can_swap=False)
             yield
 
-    async def mark_changes(self, list_changes: Callable[[str], Awaitable[Iterable[tuple[int, int]]]]) -> None:
+    async def mark_changes(
+        self, list_changes: Callable[[str], Awaitable[Iterable[tuple[int, int]]]], *, is_coarse: bool = False
+    ) -> None:
         """Durably record that the peer is stale, and mark the byte ranges that ``list_changes`` returns for a volume.
 
-        Raises VolumeError, or UserError if a pair has changed since it was suspended, such as by a takeover.
+        With ``is_coarse``, the resync compares those ranges, and copies only the differences. Raises VolumeError, or
+        UserError if a pair has changed since it was suspended, such as by a takeover.
         """
         async with self.locked():
             for control in self._restored:
@@ -138,7 +141,7 @@ class RestoredPairs:
                 await record_changes.save_pending_restore(replica, pending)
 
                 await control.pair.p_vol.admit_unmirrored_write()
-                await replica.dirty.merge(DirtyBitmap.from_ranges(replica.size_bytes, ranges))
+                await replica.dirty.merge(DirtyBitmap.from_ranges(replica.size_bytes, ranges), is_coarse=is_coarse)
 
     async def resync(self, selected: Sequence[PairControl], sleep: Callable[[float], Awaitable[None]]) -> None:
         """Resync the pairs ``selected``, which were suspended for a restore of volumes, once the peer is connected.

@@ -72,6 +72,9 @@ class RestoreSubject(ABC):
 class RestoreSource(RestoreSubject):
     """A restore with access to its data. The methods raise UserError or VolumeError."""
 
+    has_coarse_changes = False
+    """True if most of the changes that :meth:`begin` lists may be none, so that the resync should compare first."""
+
     @property
     @abstractmethod
     def has_begun(self) -> bool:

@@ -60,6 +60,8 @@ class PointOrder(Message, frozen=True):
 class PointSource(UnfinishedPoint, RemoteSource):
     """The restore of ``point`` from ``vault``. The point has the present damage of the volumes of ``order``."""
 
+    has_coarse_changes = True  # the differences are known only after the download
+
     def __init__(self, volumes: ServedVolumes, vault: VaultAccess, point: RecoveryPoint, order: PointOrder) -> None:
         super().__init__(volumes, order.record, list(order.volumes))
         self._vault = vault

@@ -1,5 +1,6 @@
 """Backups, restores and promotions, on array processes."""
 
+import re
 import struct
 from collections.abc import AsyncIterator
 from dataclasses import replace
@@ -60,6 +61,18 @@ async def test_only_changes_are_sent_and_each_point_is_restored_as_new_volumes(i
     assert await read_all(paris, "old-db", "old-log") == before
     assert await read_all(paris, "new-db", "new-log") == await read_all(berlin, "db", "log") != before
     assert len({(await find_volume(paris, each))["wwid"] for each in ("db", "old-db", "new-db")}) == 3
+
+
+@pytest.mark.slow
+async def test_restore_in_place_sends_the_peer_only_the_differences(installation: SitesWithVault) -> None:
+    berlin = installation.sites.berlin
+    await scribble(berlin, "db", 0, 16 * REGION_BYTES)
+    await installation.add_backup()
+    await scribble(berlin, "db", REGION_BYTES, REGION_BYTES)
+
+    await berlin.manage("backup restore", name="shop", force=True)
+    assert re.findall(r"pair db: copy ended: (\d+) bytes sent", berlin.log)[-1] == str(REGION_BYTES)
+    assert (berlin.state / "db.img").read_bytes() == (installation.sites.paris.state / "db.img").read_bytes()
 
 
 @pytest.mark.slow
