@@ -51,8 +51,8 @@ async def empty_machines(directory: Path) -> AsyncIterator[SitesOnNodes]:
         yield sites
 
 
-async def set_up_cluster(sites: SitesOnNodes, kind: type[QuorumCluster] = QuorumCluster) -> QuorumCluster:
-    """Install both machines, and follow the page."""
+async def set_up_sites(sites: SitesOnNodes, kind: type[QuorumCluster] = QuorumCluster) -> QuorumCluster:
+    """Install both machines, and follow the page until the arrays run."""
     cluster = kind(sites, list(sites.nodes))
     await asyncio.gather(*map(cluster.install, sites.nodes))
 
@@ -60,7 +60,12 @@ async def set_up_cluster(sites: SitesOnNodes, kind: type[QuorumCluster] = Quorum
     output = await cluster.run(init._replace(text=init.text.replace("WITNESS_TOKEN", sites.witness_token)))
     token = PLACEHOLDERS["JOIN_TOKEN"].findall(output)[0]
     await cluster.run(join._replace(text=join.text.replace("JOIN_TOKEN", token)))
+    return cluster
 
+
+async def set_up_cluster(sites: SitesOnNodes, kind: type[QuorumCluster] = QuorumCluster) -> QuorumCluster:
+    """Install both machines, and follow the page."""
+    cluster = await set_up_sites(sites, kind)
     await cluster.set_up_storage()
     await cluster.set_up_cluster()
     return cluster
