@@ -60,6 +60,8 @@ class HostVolume(Message, frozen=True):
     """True if the volume has its identity from another target, and so needs its own section in multipath.conf."""
     needs_reattach: bool = False
     """True if the site rejects the host until ``host reattach``, because the WWID has changed."""
+    has_confirmed_reads: bool = False
+    """True if each read waits for the peer, so that the host should read further ahead."""
 
 
 class HostPaths(Message, frozen=True):

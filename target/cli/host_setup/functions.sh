@@ -10,7 +10,8 @@
 #   each_section COMMAND        runs COMMAND FILE MARK TEXT for each section of the multipath settings
 #   each_login COMMAND          runs COMMAND TARGET PORTAL
 #   each_path COMMAND           runs COMMAND TARGET PORTAL LUN WWID
-#   each_volume COMMAND         runs COMMAND NAME WWID KIND, where KIND is data or quorum
+#   each_volume COMMAND         runs COMMAND NAME WWID KIND READ_AHEAD. KIND is data or quorum. READ_AHEAD is in KiB,
+#                               or 0 for the default
 
 HEADER='# Written by the script of pairvol host add. Without this line, the script leaves the file alone.'
 MULTIPATH_CONF=/etc/multipath.conf
@@ -327,6 +328,8 @@ format_rules() {
     if [ "$3" = data ]; then
         echo "ENV{DM_UUID}==\"mpath-$2\", SYMLINK+=\"pairvol/$1\""
         echo "ENV{DM_UUID}==\"part*-mpath-$2\", ENV{DM_PART}==\"?*\", SYMLINK+=\"pairvol/$1-part\$env{DM_PART}\""
+        # A reload of the map resets its read-ahead, but also sends an event. LVM copies the value at activation.
+        [ "$4" = 0 ] || echo "ACTION!=\"remove\", ENV{DM_UUID}==\"*mpath-$2\", ATTR{queue/read_ahead_kb}=\"$4\""
     else # only the path through the shim can reserve a quorum disk
         echo "ENV{DEVTYPE}==\"disk\", ENV{ID_SERIAL}==\"$2\", ENV{ID_PATH}==\"ip-$shim_portal-*\"," \
             "SYMLINK+=\"pairvol/$1\""
@@ -338,7 +341,7 @@ declare_volume() {
     local name text file
     name=$(choose_name "$1" "$2")
     [ "$name" = "$1" ] || warn "/dev/pairvol/$1 is a volume of other sites, so this one is /dev/pairvol/$name"
-    text=$(format_rules "$name" "$2" "$3")
+    text=$(format_rules "$name" "$2" "$3" "$4")
     if needs_update "$RULES-$name.rules" "$text"; then write_file "$RULES-$name.rules" "$text"; fi
 
     file=/etc/multipath/conf.d/60-pairvol-quorum-$name.conf
@@ -502,13 +505,24 @@ wait_for_link() {
     wait_for "$1" test "$1" -ef "/dev/$2"
 }
 
-# attach_data LINK WWID
+# raise_read_ahead DEVICE READ_AHEAD
+# Apply the udev rule to a map that is older than it, and to the partitions of that map.
+raise_read_ahead() {
+    local device
+    [ "$(cat "/sys/block/$1/queue/read_ahead_kb")" -lt "$2" ] || return 0
+    for device in "$1" $(list_holders "$1"); do
+        udevadm trigger --action=change "/sys/block/$device"
+    done
+}
+
+# attach_data LINK WWID READ_AHEAD
 attach_data() {
     local map
     wait_for "the map of $2" create_map "$2"
     map=$(find_map "$2")
     grow_map "$map"
     wait_for_link "$1" "$map"
+    raise_read_ahead "$map" "$3"
 }
 
 # attach_quorum LINK WWID
@@ -525,7 +539,7 @@ attach_quorum() {
 
 attach_volume() {
     step="attach the volume $1"
-    "attach_$3" "/dev/pairvol/$(choose_name "$1" "$2")" "$2"
+    "attach_$3" "/dev/pairvol/$(choose_name "$1" "$2")" "$2" "$4"
 }
 
 name_partitions() {

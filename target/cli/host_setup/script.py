@@ -13,6 +13,8 @@ from target.api.commands.hosts import HostAddResult, HostPaths, HostVolume, Port
 from target.cli.host_setup.multipath import list_sections
 
 _FUNCTIONS = Path(__file__).with_name("functions.sh")
+_READ_AHEAD_KIB = 1024
+"""For confirmed reads. Twice as much gains little, and nearly doubles the time of a page fault on a mapped file."""
 _PLAIN_WORD = re.compile(r"\w[\w#+.:=@,-]*")
 
 
@@ -116,8 +118,11 @@ def _format_variables(host: HostAddResult) -> Iterator[str]:
     yield format_command("targets=$(printf '%s\\n' {})", sorted({_check_word(site.target) for site in host.sites}))
 
 
-def _name_volumes(host: HostAddResult) -> Iterator[tuple[str, str, str]]:
-    """Yield the name, WWID and kind of each device. Two disks with the same name each get their site as a suffix."""
+def _name_volumes(host: HostAddResult) -> Iterator[tuple[str, str, str, int]]:
+    """Yield the name, WWID, kind and read-ahead of each device. The read-ahead is in KiB, or 0 for the default.
+
+    Two disks with the same name each get their site as a suffix.
+    """
     disks: dict[str, tuple[str, HostVolume]] = {}
     for site in sorted(host.sites, key=lambda site: site.site):  # both arrays must choose the same names
         for volume in site.volumes:
@@ -125,9 +130,12 @@ def _name_volumes(host: HostAddResult) -> Iterator[tuple[str, str, str]]:
                 disks.setdefault(volume.wwid, (site.site, volume))
 
     counts = Counter(volume.name for _, volume in disks.values())
+    confirmed_wwids = {volume.wwid for volume in _list_volumes(host) if volume.has_confirmed_reads}
     for site_name, volume in disks.values():
         name = volume.name if counts[volume.name] == 1 else f"{volume.name}@{_format_suffix(site_name)}"
-        yield _check_word(name), _check_word(volume.wwid), "quorum" if volume.needs_shim else "data"
+        kind = "quorum" if volume.needs_shim else "data"
+        read_ahead_kib = _READ_AHEAD_KIB if volume.wwid in confirmed_wwids else 0
+        yield _check_word(name), _check_word(volume.wwid), kind, read_ahead_kib
 
 
 def _format_loop(name: str, rows: Iterable[tuple[object, ...]]) -> list[str]:

@@ -108,6 +108,7 @@ async def inspect_site(context: Context, request: _HostRequest) -> _SiteFacts:
 
     known = (volume for volume in config.volumes if volume.lun in units)
     passive = {pair.volume for pair in config.pairs if not pair.is_active_active}
+    confirmed = {pair.volume for pair in config.pairs if pair.needs_arbiter and not pair.uses_read_lease}
     volumes = tuple(
         HostVolume(
             volume.name,
@@ -116,6 +117,7 @@ async def inspect_site(context: Context, request: _HostRequest) -> _SiteFacts:
             needs_shim=volume.quorum and volume.name in passive,
             is_migrated=units[volume.lun].identity.serial.startswith(MIGRATED_PREFIX),
             needs_reattach=context.array.server.attachments.is_stale(request.name, units[volume.lun]),
+            has_confirmed_reads=volume.name in confirmed,
         )
         for volume in known
     )

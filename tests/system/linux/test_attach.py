@@ -9,7 +9,7 @@ import pytest
 import pytest_asyncio
 
 from tests.support.pages import page
-from tests.system.clusters.quorum_cluster import EmptySites, Node, node_files
+from tests.system.clusters.quorum_cluster import SERVER_PACKAGES, EmptySites, Node, node_files
 from tests.system.clusters.sites import SITES, ClusterSites, address
 from tests.system.linux.guest import StepFailed
 from tests.system.linux.guide_machines import PLACEHOLDERS, list_commands
@@ -32,7 +32,7 @@ async def sites(require_root: None, tmp_path_factory: pytest.TempPathFactory) ->
 @pytest_asyncio.fixture(loop_scope="session")
 async def node(sites: ClusterSites) -> AsyncIterator[Node]:
     async with AsyncExitStack() as stack:
-        node = Node(0, stack.enter_context(node_files()), sites)
+        node = Node(0, stack.enter_context(node_files("array-machine", *SERVER_PACKAGES)), sites)
         stack.push_async_callback(node.kill)
         await node.install()
         await node.run("systemctl mask corosync pacemaker")
@@ -155,6 +155,47 @@ async def test_script_applies_each_change_and_survives_a_reboot(sites: ClusterSi
     await node.run(f"iscsiadm -m node -p {PORTALS[0]} --logout")
     with pytest.raises(StepFailed, match="authorization failure"):
         await node.run("sed 's/^chap_secret=/&x/' /root/last.sh | sh")
+
+
+async def test_read_ahead_reaches_lvm_and_survives_a_reload_and_a_reboot(sites: ClusterSites, node: Node) -> None:
+    """the read-ahead of a volume that gets confirmed reads, and the page's rule for another value"""
+
+    async def list_read_ahead() -> list[int]:
+        await node.until("udevadm settle; ls /dev/pairvol/db-part1 /dev/vg0/data")
+        printed = await node.run("blockdev --getra /dev/pairvol/db /dev/pairvol/db-part1 /dev/vg0/data")
+        return [int(sectors) // 2 for sectors in printed.split()]
+
+    await sites.cli(0, "volume", "add", "db", "64M", "--active-passive")
+    await set_up(sites, node, "--volume", "db")
+    (node.share / "table").write_bytes(PARTITION_TABLE)
+    await node.run("""
+        dd if=/share/table of=/dev/pairvol/db conv=fsync
+        kpartx -as -p -part $(ls /dev/mapper/3*)
+        udevadm settle
+        vgcreate --physicalextentsize 1M vg0 /dev/pairvol/db-part1
+        lvcreate --size 2M --name data vg0
+    """)
+    assert await list_read_ahead() == [128] * 3
+
+    await sites.cli(0, "volume", "set", "db", "--auto-failover", "--force")
+    await set_up(sites, node)
+    await node.run("lvchange --refresh vg0/data")
+    assert await list_read_ahead() == [1024] * 3
+
+    await sites.cli(0, "volume", "grow", "db", "128M")
+    await set_up(sites, node)
+    await node.run("multipathd reload map $(basename /dev/mapper/3*[0-9a-f][0-9a-f]); multipathd reconfigure all")
+    assert await list_read_ahead() == [1024] * 3
+
+    await reboot(node)
+    assert await list_read_ahead() == [1024] * 3
+
+    (block,) = (each for each in page("target/docs/multipath.md").blocks if "71-read-ahead.rules" in each.text)
+    await node.write_file("/etc/udev/rules.d/71-read-ahead.rules", block.text)
+    await node.run("udevadm control --reload; udevadm trigger /dev/pairvol/db*")
+    await set_up(sites, node)
+    await node.run("lvchange --refresh vg0/data")
+    assert await list_read_ahead() == [128] * 3
 
 
 async def test_script_sets_up_moves_and_removes_a_shim(sites: ClusterSites, node: Node) -> None:

@@ -81,7 +81,14 @@ def test_script_is_refused_while_the_site_of_the_shim_is_absent() -> None:
 
 def test_two_disks_with_one_name_get_their_sites_as_suffixes() -> None:
     listed = run_sh(replace_steps(make_host(OSLO, BERLIN), "each_volume echo")).stdout
-    assert listed == "db@berlin 3a data\ndb@oslo 3b data\n"
+    assert listed == "db@berlin 3a data 0\ndb@oslo 3b data 0\n"
+
+
+def test_only_a_volume_with_confirmed_reads_gets_a_read_ahead(tmp_path: Path) -> None:
+    volumes = (HostVolume("db", 0, "3a", has_confirmed_reads=True), HostVolume("log", 1, "3b"))
+    rules = declare_volumes(replace(BERLIN, volumes=volumes), tmp_path)
+    assert '"*mpath-3a", ATTR{queue/read_ahead_kb}="1024"' in rules["name-db.rules"]
+    assert "read_ahead" not in rules["name-log.rules"]
 
 
 def test_second_pair_of_sites_takes_no_name_from_the_first(tmp_path: Path) -> None:
