@@ -107,7 +107,7 @@ async def test_host_commits_through_trim_growth_and_a_hung_neighbour(machines: Q
             dd if=/dev/urandom of=/dev/pairvol/other bs=64k count=4 oflag=direct,sync &
             blkdiscard --force --zeroout /dev/pairvol/other &
             sleep {HUNG_SECONDS}
-            timeout 30 pairvol health | grep other
+            (pairvol health || true) | grep "other: disk I/O is stalled"
             dmsetup resume vg0-other
             wait
         """)
@@ -129,5 +129,6 @@ async def fill_the_pool_and_extend_it(host: Node) -> None:
     """Fill the pool at the host's own site. The host's writes must continue at the other site until it is extended."""
     await host.run("systemd-run --unit=ballast dd if=/dev/zero of=/dev/vg0/ballast bs=4M oflag=direct")
     await host.until("dmsetup status vg0-pool-tpool | grep out_of_data_space")
-    await host.run("dd if=/dev/urandom of=/srv/thin/file bs=1M count=64 conv=fsync; pairvol health | grep thin")
+    await host.run("dd if=/dev/urandom of=/srv/thin/file bs=1M count=64 conv=fsync")
+    await host.run("(pairvol health || true) | grep thin")
     await host.run("systemctl stop --no-block ballast; lvextend --size 1G vg0/pool")
