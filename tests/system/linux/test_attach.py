@@ -194,7 +194,7 @@ async def test_read_ahead_reaches_lvm_and_survives_a_reload_and_a_reboot(sites: 
     await node.write_file("/etc/udev/rules.d/71-read-ahead.rules", block.text)
     await node.run("udevadm control --reload; udevadm trigger /dev/pairvol/db*")
     await set_up(sites, node)
-    await node.run("lvchange --refresh vg0/data")
+    await node.run("vgchange -an vg0; vgchange -ay vg0")
     assert await list_read_ahead() == [128] * 3
 
 
