@@ -7,6 +7,8 @@ from typing import Any
 
 _LINE_BREAK = re.compile(r"\n(?: {3,}|(?=\S))")
 """The start of a continuation line. Only the rows of a table are indented by two spaces."""
+_COLOUR = re.compile(r"\x1b\[[\d;]*m")
+"""From Python 3.14 on, argparse adds these on a terminal. They take no columns."""
 _FIRST_COLUMN = re.compile(r"  (?:\S.{0,26}? {2,})?")
 
 
@@ -18,7 +20,8 @@ class HelpFormatter(argparse.HelpFormatter):
         lines = []
         for line in super()._format_usage(*arguments, **named).split("\n"):
             indent = " " * (len(line) - len(line.lstrip()))
-            lines.append(line.replace(" | ", f" |\n{indent} ") if len(line) > self._width else line)
+            is_long = len(_COLOUR.sub("", line)) > self._width
+            lines.append(line.replace(" | ", f" |\n{indent} ") if is_long else line)
         return "\n".join(lines)
 
     def _split_lines(self, text: str, width: int) -> list[str]:

@@ -10,46 +10,44 @@ def add_array_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options that configure an array."""
     parser.add_argument("--config", metavar="FILE", help="read this TOML file; other options override its settings")
 
-    parser.add_argument(
+    target = parser.add_argument_group("iSCSI target")
+    target.add_argument(
         "--portal",
         action="append",
         metavar="HOST:PORT[,TAG]",
         help=f"listen for iSCSI at this address (default: {DEFAULT_PORTAL}) in portal group TAG (default: 1);"
         " port 0 picks a free port; repeatable",
     )
-    parser.add_argument(
+    target.add_argument(
         "--advertise",
         action="append",
         metavar="HOST:PORT[,TAG]",
         help="address that discovery reports for portal group TAG (default: 1), for NAT and containers; repeatable",
     )
-    parser.add_argument(
+    target.add_argument(
         "--discovery",
         metavar="SETTING[,...]",
         help="require CHAP for discovery sessions; see the settings below (default: no authentication)",
     )
 
-    parser.add_argument(
+    target.add_argument(
         "--volume",
         action="append",
         metavar="SIZE[,SETTING...]",
         help="serve a volume; see the settings below; repeatable, with LUNs numbered from 0",
     )
-    parser.add_argument(
+    target.add_argument(
         "--access",
         action="append",
         metavar="SETTING[,...]",
         help="add an access rule; see the settings below; repeatable, and the first matching rule applies"
         " (default: every initiator may use every LUN, unless the array has had a rule before)",
     )
-    parser.add_argument(
+    target.add_argument(
         "--login", action="append", metavar="KEY=VALUE", help="set a login key of the target; see below; repeatable"
     )
-    parser.add_argument("--iqn", metavar="NAME", help="iSCSI target name (default: generated)")
+    target.add_argument("--iqn", metavar="NAME", help="iSCSI target name (default: generated)")
 
-    parser.add_argument(
-        "--broker", metavar="mqtt://HOST:PORT", help="publish pair events to this MQTT broker (events.broker)"
-    )
     parser.add_argument(
         "--background-rate",
         metavar="SIZE",
@@ -61,15 +59,16 @@ def add_array_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_fault_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
+    faults = parser.add_argument_group("fault injection")
+    faults.add_argument(
         "--allow-faults", action="store_true", help="let initiators inject faults with pairvol fault; for tests only"
     )
-    parser.add_argument(
+    faults.add_argument(
         "--fault-control",
         metavar="HOST:PORT",
         help="with --allow-faults: record requests, and serve the HTTP control interface at this address",
     )
-    token = parser.add_mutually_exclusive_group()
+    token = faults.add_mutually_exclusive_group()
     token.add_argument(
         "--fault-token-file", metavar="FILE", help="file with the token of --fault-control; required beyond loopback"
     )
@@ -86,16 +85,20 @@ def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
         " (default without --config and --volume: /var/lib/pairvol for root, else ~/.local/state/pairvol)",
     )
 
-    parser.add_argument(
+    monitoring = parser.add_argument_group("monitoring")
+    monitoring.add_argument(
+        "--broker", metavar="mqtt://HOST:PORT", help="publish pair events to this MQTT broker (events.broker)"
+    )
+    monitoring.add_argument(
         "--http", action="append", metavar="HOST:PORT", help="serve the web UI and metrics here (http.listen)"
     )
-    parser.add_argument(
+    monitoring.add_argument(
         "--trace",
         action="append",
         metavar="cdb|FILE.pcapng",
         help="cdb: log each SCSI command; FILE.pcapng: capture the iSCSI traffic for Wireshark; repeatable",
     )
-    parser.add_argument(
+    monitoring.add_argument(
         "--log-level",
         choices=["debug", "info", "warning", "error"],
         default="info",

@@ -88,19 +88,21 @@ def _add_add_arguments(parser: argparse.ArgumentParser) -> None:
         help="accept logins only from this address or network; repeatable, and replaces earlier addresses",
     )
 
+    text = "reject writes to all of the host's volumes"
+    parser.add_argument("--read-only", action=argparse.BooleanOptionalAction, help=text)
+    parser.add_argument("--script", action="store_true", help="print only a script for sh that sets up a Linux host")
+
+    chap = parser.add_argument_group("authentication")
     for flag, text in (
-        ("--read-only", "reject writes to all of the host's volumes"),
         ("--chap", "require CHAP; the default for a new host"),
         ("--mutual", "also let the host authenticate the arrays (mutual CHAP)"),
     ):
-        parser.add_argument(flag, action=argparse.BooleanOptionalAction, help=text)
-
-    parser.add_argument("--script", action="store_true", help="print only a script for sh that sets up a Linux host")
-    parser.add_argument("--new-secret", action="store_true", help="replace the host's secrets with random ones")
+        chap.add_argument(flag, action=argparse.BooleanOptionalAction, help=text)
+    chap.add_argument("--new-secret", action="store_true", help="replace the host's secrets with random ones")
     for kind, owner in (("chap", "the host's"), ("mutual", "the arrays'")):
         text = f"use {owner} existing CHAP name, instead of a generated account"
-        parser.add_argument(f"--{kind}-user", dest=f"host_{kind}_user", metavar="NAME", help=text)
-        parser.add_argument(f"--{kind}-secret-file", dest=f"host_{kind}_file", metavar="FILE", help="its secret")
+        chap.add_argument(f"--{kind}-user", dest=f"host_{kind}_user", metavar="NAME", help=text)
+        chap.add_argument(f"--{kind}-secret-file", dest=f"host_{kind}_file", metavar="FILE", help="its secret")
 
 
 def _choose_output(

@@ -76,16 +76,17 @@ _NOT_FOUND = 127
 def _add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of ``pairvol run``: those for two sites, those of ``serve``, and those of the checks."""
     parser.usage = "pairvol run [OPTION ...] -- COMMAND [ARGUMENT ...]"
-    parser.add_argument(
+    sites = parser.add_argument_group("two sites")
+    sites.add_argument(
         "--two-sites", action="store_true", help="serve one active/active volume from two arrays with a witness"
     )
-    parser.add_argument(
+    sites.add_argument(
         "--quorum", action="store_true", help="with --two-sites: serve a quorum disk and an active/passive volume"
     )
-    parser.add_argument(
+    sites.add_argument(
         "--witness", action="store_true", help="with --quorum: add a witness, so that either site can be lost"
     )
-    parser.add_argument(
+    sites.add_argument(
         "--fence",
         choices=[level.name.lower() for level in FenceLevel],
         help="with --quorum: use this fence level instead of automatic failover",
@@ -93,10 +94,11 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
 
     add_array_arguments(parser)
 
-    parser.add_argument(
+    checks = parser.add_argument_group("initiator checks")
+    checks.add_argument(
         "--strict", action="store_true", help="print violations; fail for a MUST rule, or if no initiator logs in"
     )
-    parser.add_argument(
+    checks.add_argument(
         "--tolerate", action="append", metavar="RULE[,...]", help="omit these rules from --strict; repeatable"
     )
 

@@ -55,12 +55,11 @@ def _add_init_arguments(parser: argparse.ArgumentParser) -> None:
         " for etcd with credentials, use pairvol witness set",
     )
 
-    parser.add_argument(
-        "--vault", action="store_true", help="receive the backups of other sites, and print their token"
-    )
+    vault = parser.add_argument_group("vault")
+    vault.add_argument("--vault", action="store_true", help="receive the backups of other sites, and print their token")
     text = f"the last N points, all:AGE, and periods that keep one each (default: {DEFAULT_RETENTION})"
-    parser.add_argument("--keep", metavar="RETENTION", help=text)
-    parser.add_argument("--vault-port", type=parse_port, metavar="N", help=f"for backups (default: {VAULT_PORT})")
+    vault.add_argument("--keep", metavar="RETENTION", help=text)
+    vault.add_argument("--vault-port", type=parse_port, metavar="N", help=f"for backups (default: {VAULT_PORT})")
     add_state_arguments(parser)
 
 

@@ -90,18 +90,20 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
         "initiator's ping timeout)",
     )
 
-    parser.add_argument("--broker", metavar="mqtt://HOST:PORT", help="MQTT broker for heartbeats and RESERVE events")
+    add_chap_arguments(parser.add_argument_group("CHAP without a token"))
+
+    events = parser.add_argument_group("MQTT")
+    events.add_argument("--broker", metavar="mqtt://HOST:PORT", help="MQTT broker for heartbeats and RESERVE events")
     for key, (metavar, text) in BROKER_KEYS.items():
-        parser.add_argument(broker_flag(key), metavar=metavar, help=text)
-    parser.add_argument(broker_flag(FORBIDDEN_KEY), help=argparse.SUPPRESS)
-    parser.add_argument(
+        events.add_argument(broker_flag(key), metavar=metavar, help=text)
+    events.add_argument(broker_flag(FORBIDDEN_KEY), help=argparse.SUPPRESS)
+    events.add_argument(
         "--name",
         default=re.sub(r"[^0-9A-Za-z.-]", "-", socket.gethostname()) or "host",
         metavar="NAME",
         help="node name in MQTT topics and, without a token, in the shim's initiator name (default: the host name)",
     )
 
-    add_chap_arguments(parser)
     parser.add_argument(
         "--trace", choices=["cdb"], help="log each RESERVE with its pair commands and its answer, and each reset"
     )

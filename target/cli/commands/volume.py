@@ -110,7 +110,8 @@ example:
 
 def _add_setting_arguments(parser: argparse.ArgumentParser, group_default: str) -> None:
     """Add the options that ``volume add`` and ``volume set`` share."""
-    modes = parser.add_mutually_exclusive_group()
+    replication = parser.add_argument_group("replication")
+    modes = replication.add_mutually_exclusive_group()
     for mode, text in (
         (Mode.ACTIVE_ACTIVE, "at both sites, which both serve hosts"),
         (Mode.ACTIVE_PASSIVE, "at both sites, of which only the primary serves hosts"),
@@ -118,18 +119,19 @@ def _add_setting_arguments(parser: argparse.ArgumentParser, group_default: str) 
     ):
         modes.add_argument(mode.option, dest="mode", action="store_const", const=mode, help=text)
 
-    failover = parser.add_mutually_exclusive_group()
+    failover = replication.add_mutually_exclusive_group()
     text = "let an active/passive group fail over without an operator"
     failover.add_argument("--auto-failover", dest="fence", action="store_const", const=Fence.AUTO, help=text)
     text = "fence level of an active/passive group that only an operator fails over"
     failover.add_argument("--fence", choices=[fence.value for fence in Fence if fence is not Fence.AUTO], help=text)
 
     text = "read mode with automatic failover; lease is unsafe on a machine that can pause (default: confirmed)"
-    parser.add_argument("--reads", choices=[mode.value for mode in ReadMode], help=text)
-    parser.add_argument("--group", metavar="GROUP", help=f"consistency group (default: {group_default})")
+    replication.add_argument("--reads", choices=[mode.value for mode in ReadMode], help=text)
+    replication.add_argument("--group", metavar="GROUP", help=f"consistency group (default: {group_default})")
 
+    background = parser.add_argument_group("background work")
     for name, option in list_options().items():
-        parser.add_argument(spell_option(name), metavar=option.metavar, help=f"{option.help}; {DEFAULT} resets it")
+        background.add_argument(spell_option(name), metavar=option.metavar, help=f"{option.help}; {DEFAULT} resets it")
 
 
 def _read_settings(args: argparse.Namespace) -> dict[str, Any]:
@@ -167,26 +169,29 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     _add_setting_arguments(parser, "NAME")
 
-    parser.add_argument(
+    disk = parser.add_argument_group("disk properties")
+    disk.add_argument("--lun", type=int, metavar="N", help="LUN (default: the first that is unused at both sites)")
+    disk.add_argument("--full", action="store_true", help="allocate all space now (default: thin provisioning)")
+    disk.add_argument("--quorum", action="store_true", help="make it a quorum disk")
+    disk.add_argument("--block", metavar="512|4096", help="block size (default: 512, or that of the image)")
+    disk.add_argument("--physical", metavar="SIZE", help="physical block size")
+
+    store = parser.add_argument_group("backing store")
+    store.add_argument("--file", metavar="PATH", help="file or block device (default: in the site's default store)")
+    store.add_argument("--nbd", metavar="URI", help="NBD export, such as nbd://HOST/NAME")
+    store.add_argument("--rbd", metavar="POOL/IMAGE", help="Ceph RBD image")
+    store.add_argument("--ceph-conf", metavar="FILE", help="Ceph configuration file")
+    store.add_argument("--ceph-user", metavar="NAME", help="Ceph user")
+    store.add_argument("--write-protected", action="store_true", help="serve an existing store read-only")
+
+    migration = parser.add_argument_group("import and migration")
+    migration.add_argument(
         "--from", dest="image", type=os.path.abspath, metavar="IMAGE", help="copy a raw, qcow2 or VMDK image"
     )
-    parser.add_argument("--lun", type=int, metavar="N", help="LUN (default: the first that is unused at both sites)")
-    parser.add_argument("--full", action="store_true", help="allocate all space now (default: thin provisioning)")
-    parser.add_argument("--quorum", action="store_true", help="make it a quorum disk")
-    parser.add_argument("--block", metavar="512|4096", help="block size (default: 512, or that of the image)")
-    parser.add_argument("--physical", metavar="SIZE", help="physical block size")
-
-    parser.add_argument("--file", metavar="PATH", help="file or block device (default: in the site's default store)")
-    parser.add_argument("--nbd", metavar="URI", help="NBD export, such as nbd://HOST/NAME")
-    parser.add_argument("--rbd", metavar="POOL/IMAGE", help="Ceph RBD image")
-    parser.add_argument("--ceph-conf", metavar="FILE", help="Ceph configuration file")
-    parser.add_argument("--ceph-user", metavar="NAME", help="Ceph user")
-    parser.add_argument("--write-protected", action="store_true", help="serve an existing store read-only")
-
     text = "with --file, keep the WWID, vendor, product, serial number and block sizes that the disk had at another"
     text += " target; PROFILE is the output of pairvol capture --keep-identifiers"
-    parser.add_argument("--identity", metavar="PROFILE", help=text)
-    parser.add_argument("--wwid", help="with --file, keep only the disk's WWID, as multipath -ll shows it")
+    migration.add_argument("--identity", metavar="PROFILE", help=text)
+    migration.add_argument("--wwid", help="with --file, keep only the disk's WWID, as multipath -ll shows it")
 
 
 def _build_add_request(args: argparse.Namespace) -> VolumeAddRequest:
