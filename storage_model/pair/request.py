@@ -25,6 +25,7 @@ from storage_model.pair.record import (
 )
 from storage_model.pair.resync_image import is_partly_overwritten
 from storage_model.pair.states import TRANSITIONS, FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
+from storage_model.site_names import SiteNames
 
 _RESYNC_VERBS = (PairVerb.RESYNC, PairVerb.SWAP_RESYNC, PairVerb.RECOVER, PairVerb.SWAP_RECOVER)
 _ADJUSTING_VERBS = (PairVerb.SELECT_ARBITER, PairVerb.GROW, PairVerb.CONFIGURE)
@@ -63,6 +64,12 @@ class PairRequest(Stored, frozen=True):
     """The resync images that a TAKEOVER restores. The array that takes over fills them in."""
     should_arm: bool = False
     """True for the CREATE of a quorum disk that arms itself, and for the SPLIT that arms it but keeps it in PAIR."""
+
+    def describe(self, sites: SiteNames) -> str:
+        """Return the name of the request for the log. A shim's claim is named for the host's command."""
+        if self.claim is not None and self.verb not in (PairVerb.RELEASE, PairVerb.TAKEOVER):
+            return f"RESERVE by {self.claim.initiator_name}"
+        return self.verb.describe(sites)
 
 
 def keeps_ownership(record: PairRecord, request: PairRequest, coming: PairEpoch | None) -> bool:

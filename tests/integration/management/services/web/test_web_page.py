@@ -95,7 +95,7 @@ async def test_page_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Path
 
             await berlin.kill()
             await check_page(
-                browser, "failover", "warning", "No answer since", "Serving hosts: 3 of 3", "won the tiebreak"
+                browser, "failover", "warning", "No answer since", "Ready for hosts: 3 of 3", "won the tiebreak"
             )
             await berlin.start()
             await browser.until_shown("#health.good", "link is up", "in sync, protected", *paths)
@@ -191,7 +191,7 @@ async def test_page_of_a_single_array_has_no_peer_and_no_witness(tmp_path: Path,
     array = await ArrayProgram(tmp_path, *options, name="array").start()
     try:
         await browser.call("Page.navigate", url=f"http://{address}/")
-        await check_page(browser, "single", "good", "HEALTHY", "Serving hosts: 1 of 1 volume", "array starting")
+        await check_page(browser, "single", "good", "HEALTHY", "Ready for hosts: 1 of 1 volume", "array starting")
         text = await browser.read_text()
         assert "Witness" not in text and "link is" not in text and "Snapshots" not in text
         assert "Replication link" not in text
