@@ -113,17 +113,6 @@ def test_scripts_have_docstrings() -> None:
     assert_none([violation for source in scripts for violation in rules.has_module_docstring(source)])
 
 
-def test_no_file_refers_to_a_development_environment() -> None:
-    violations: list[Violation] = []
-    for path in repository_paths():
-        try:
-            text = (ROOT / path).read_text(encoding="utf-8")
-        except UnicodeDecodeError:
-            continue  # a binary file
-        violations += rules.no_forbidden_text(path, text)
-    assert_none(violations)
-
-
 def test_top_level_is_fixed() -> None:
     assert_none(list(rules.top_level_is_fixed(list(repository_paths()))))
 

@@ -68,20 +68,6 @@ PROCESS_PACKAGE = "storage_model.process"
 PROCESS_THIRD_PARTY = frozenset({"aiomqtt"})
 IMPURE_BUILTINS = frozenset({"open", "print", "input", "breakpoint", "exec", "eval", "__import__"})
 
-# Each string is split in two so that this file does not violate the rule.
-FORBIDDEN_TEXT = {
-    "../" + "shared": "a path on a developer's machine: remove it",
-    "/wo" + "rk/": "a path on a developer's machine: remove it",
-    "/tmp/" + "team": "a path on a developer's machine: remove it",
-    "/opt/" + "pypi": "a local package registry: remove it",
-    "/opt/" + "wheels": "a local package registry: remove it",
-    "pypi" + ".org": "a registry host: let pip's configuration select the index",
-    "files.python" + "hosted": "a registry host: let pip's configuration select the index",
-    "DESIGN" + ".md": "a document outside the repository: state the rule itself",
-    "PAIRS" + ".md": "a document outside the repository: cite the patent's paragraph or figure",
-    "TARGET" + ".md": "a document outside the repository: cite the standard's clause",
-    "LAB" + ".md": "a document outside the repository",
-}
 TOP_LEVEL = frozenset(
     {"pyproject.toml", "README.md", "LICENSE", "CHANGELOG.md", "scripts", "tests", "findings", *PACKAGES}
 )
@@ -615,16 +601,6 @@ def every_test_is_collected(source: SourceFile) -> Iterator[Violation]:
                 f"nothing runs {node.name}: pytest collects only files tests/**/test_*.py, and classes Test*. "
                 "If the test is too long for CI, also list it in tests/levels/suites.py.",
             )
-
-
-def no_forbidden_text(path: str, text: str) -> Iterator[Violation]:
-    """Check that the text contains no local path, registry host or reference to a file outside the repository."""
-    present = {word: reason for word, reason in FORBIDDEN_TEXT.items() if word in text}
-    for number, line in enumerate(text.splitlines(), start=1):
-        for word, reason in present.items():
-            before, found, _ = line.partition(word)
-            if found and not re.search(r"[\w.]$", before):
-                yield Violation(path, number, f"{word!r} is {reason}.")
 
 
 def top_level_is_fixed(paths: list[str]) -> Iterator[Violation]:

@@ -342,17 +342,6 @@ def test_zero_or_variable_sleep_in_a_test_passes(call: str) -> None:
     assert messages(rules.no_constant_sleep, "tests/a.py", call) == []
 
 
-@pytest.mark.parametrize("word", sorted(rules.FORBIDDEN_TEXT))
-def test_forbidden_text_is_reported(word: str) -> None:
-    (violation,) = rules.no_forbidden_text("README.md", f"fine\nsee {word} for more\n")
-    assert violation.line == 2
-    assert repr(word) in violation.message
-
-
-def test_text_that_only_resembles_forbidden_text_passes() -> None:
-    assert not list(rules.no_forbidden_text("README.md", "a/frame" + "work/x and net" + "/work" + "s\n"))
-
-
 @pytest.mark.parametrize("root", ["tests/unit", "tests/integration"])
 def test_file_of_tests_without_a_source_folder_is_reported(root: str) -> None:
     sources = ["target/a/b/c.py", "scripts/d.py"]
