@@ -42,6 +42,16 @@ def is_block_device(path: Path) -> bool:
         return False
 
 
+def measure_device(path: Path) -> int:
+    """Return the size in bytes of the block device ``path``, or 0 for anything else. Blocks."""
+    return int(_read_sysfs(_find_sysfs_directory(path) / "size") or 0) * 512 if is_block_device(path) else 0
+
+
+def _find_sysfs_directory(path: Path) -> Path:
+    number = path.stat().st_rdev
+    return Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}").resolve()
+
+
 def can_punch_holes(path: Path) -> bool:
     """Return False for a block device without WRITE ZEROES, such as a thin LV. Blocks.
 
@@ -49,8 +59,7 @@ def can_punch_holes(path: Path) -> bool:
     """
     if not is_block_device(path):
         return True
-    number = path.stat().st_rdev
-    device = Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}").resolve()
+    device = _find_sysfs_directory(path)
     disk = device.parent if (device / "partition").exists() else device
     return _read_sysfs(disk / "queue/write_zeroes_max_bytes") != "0"
 
@@ -72,7 +81,7 @@ def check_device(descriptor: int, path: Path, size_bytes: int | None, block_leng
     if block_length % sector:
         raise UserError(
             f"block device {path}: its block size is {sector}, not {block_length}",
-            fix=f"give a new volume --block {sector}, or block={sector}; for another, use a file on that device",
+            fix=f"add the volume with --block {sector} at each site, or keep it in a file on that device",
         )
 
     if size_bytes is None:

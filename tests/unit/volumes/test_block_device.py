@@ -79,7 +79,7 @@ async def test_volume_cannot_be_larger_than_the_device(attach_loop: AttachLoop) 
 
 async def test_block_length_cannot_be_smaller_than_the_sector_size(attach_loop: AttachLoop) -> None:
     device = attach_loop("--sector-size", "4096")
-    with pytest.raises(UserError, match=f"{device}: its block size is 4096, not 512; give a new volume --block 4096"):
+    with pytest.raises(UserError, match=f"{device}: its block size is 4096, not 512; add the volume with --block 4096"):
         FileVolume.open(device)
     volume = FileVolume.open(device, block_length=4096)
     await volume.unmap(4096, 4096)
