@@ -344,9 +344,11 @@ class IscsiPortal:
         """Keep a strong reference to ``task`` until it finishes, because asyncio holds only a weak one."""
         self._tasks.add(task)
 
-    def record_session_loss(self, nexus: ITNexus) -> None:
-        """Count a session that a host has lost, and log the host once that keeps happening."""
-        if is_host_name(nexus.initiator_name) and self.session_losses.record(nexus, monotonic()):
+    def record_login(self, nexus: ITNexus, *, ends_open_session: bool) -> None:
+        """Count the login if it replaces a lost session, and log the host once that keeps happening."""
+        if not is_host_name(nexus.initiator_name):
+            return
+        if self.session_losses.record_login(nexus, monotonic(), ends_open_session=ends_open_session):
             _event_log.warning("host %s: keeps losing its session; %s", nexus.initiator_name, LIKELY_CAUSES)
 
     def remove_connection(self, connection: PortalConnection) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import os
+import socket
 from asyncio.trsock import TransportSocket
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator
 from functools import partial
@@ -35,6 +36,7 @@ from target.iscsi.events import (
 from target.iscsi.outstanding_commands import BufferUsage, OutstandingCommand
 from target.iscsi.portal_hooks import PortalHooks
 from target.iscsi.session import SessionKey, SessionParameters, SessionTable
+from target.iscsi.session_losses import SessionLosses
 from target.iscsi.task_management import TARGET_RESETS
 from target.runtime import eager
 from target.runtime.event_loop import BUSY_POLL_SECONDS
@@ -240,6 +242,7 @@ class PortalConnectionOwner(Protocol):
     scsi_target: ScsiTarget
     access: AccessControl
     sessions: "SessionTable[PortalConnection]"
+    session_losses: SessionLosses
     receive_buffers: ReceiveBuffers
     response_buffer: memoryview
     buffer_usage: BufferUsage
@@ -248,7 +251,7 @@ class PortalConnectionOwner(Protocol):
     def admit(self, connection: "PortalConnection", /) -> bool: ...
     def log_in(self, connection: "PortalConnection", nexus: ITNexus | None, account: str, /) -> str: ...
     def remove_connection(self, connection: "PortalConnection", /) -> None: ...
-    def record_session_loss(self, nexus: ITNexus, /) -> None: ...
+    def record_login(self, nexus: ITNexus, /, *, ends_open_session: bool) -> None: ...
     def describe_target(self, tag: int, local_address: str, /) -> TargetDescription: ...
     def new_connection_limits(self) -> Limits: ...
     def is_contended(self, now: float, /) -> bool: ...
@@ -283,6 +286,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         self.local_user: str | None = None  # the name of the user, on the Unix socket
         self.login_time = 0.0
         """The time of login, in seconds since the Unix epoch."""
+        self._logged_in_at = 0.0  # monotonic
         self._login_number = 0  # orders the logins of one I_T nexus, of which the latest wins
 
         self._timer: asyncio.TimerHandle | None = None
@@ -513,24 +517,38 @@ class PortalConnection(asyncio.BufferedProtocol):
     def eof_received(self) -> None:
         """Treat a half-close as a disconnect, because the initiator may never read the remaining responses."""
         if self._connection is not None:
+            if self._is_retransmitting():
+                self._record_break()
             self._connection.end("")
             self._pump([])
+
+    def _is_retransmitting(self) -> bool:
+        """Return True if the path is losing the packets to the initiator, as it does with a wrong MTU."""
+        try:
+            _, _, retransmits = self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 3)
+        except OSError:  # a Unix socket
+            return False
+        return retransmits > 0
 
     def connection_lost(self, exc: Exception | None) -> None:
         for timer in (self._timer, self._linger_timer):
             if timer is not None:
                 timer.cancel()
         if exc is not None:
-            self._record_loss()
+            self._record_break()
         if self._connection is not None:
             self._connection.end("")
             self._pump([])  # logs the end of the connection
             self._start(self._clean_up(), lambda _: None)
 
-    def _record_loss(self) -> None:
-        """Count the end of this session as a loss, unless it was closing anyway."""
-        if self._session is not None and self._connection is not None and self._connection.can_respond:
-            self._portal.record_session_loss(self._session[1])
+    def _record_break(self) -> None:
+        if self._session is not None and self._is_open:
+            self._portal.session_losses.record_break(self._session[1], self._logged_in_at, monotonic())
+
+    @property
+    def _is_open(self) -> bool:
+        """False once the connection is closing."""
+        return self._connection is not None and self._connection.can_respond
 
     def pause_writing(self) -> None:
         self._has_unsent = True
@@ -841,11 +859,12 @@ class PortalConnection(asyncio.BufferedProtocol):
         # Of several logins for one nexus, the latest wins. Look again after each wait, because another may have created
         # its session meanwhile.
         self._login_number = next(_login_numbers)
+        ends_open_session = False
         while event.nexus is not None and (other := sessions.get(key)) is not None:
             if other._login_number > self._login_number:  # that login has overtaken this one while it was waiting
                 connection.end("session reinstated by a new login")
                 return
-            other._record_loss()
+            ends_open_session |= other._is_open
             other.end("session reinstated by a new login")
             other.abort()
             await other.closed.wait()
@@ -864,6 +883,8 @@ class PortalConnection(asyncio.BufferedProtocol):
             self._session = (key, event.nexus)
             lift_throttle(self._transport)
             self.login_time = time()
+            self._logged_in_at = monotonic()
+            self._portal.record_login(event.nexus, ends_open_session=ends_open_session)
             tsih = sessions.add(key, self)
             self._portal.scsi_target.nexus_established(event.nexus, connection.mask)
             connection.accept_login(tsih)
