@@ -93,7 +93,8 @@ def _call_libc(
 class PageCache:
     """The cached pages of one open file. The queries are not thread-safe, because they share one result buffer."""
 
-    def __init__(self, descriptor: int) -> None:
+    def __init__(self, descriptor: int, *, is_device: bool = False) -> None:
+        self._is_device = is_device
         self._descriptor = ctypes.c_uint(descriptor)
         self._probe_buffers = (bytearray(1),)
         self._range = _CachestatRange()
@@ -108,33 +109,47 @@ class PageCache:
         cachestat also counts pages that are still being read, so the last one is probed with RWF_NOWAIT. Readahead
         normally completes that page last.
         """
-        if not self._cachestat(offset_bytes, length_bytes):
+        if self._count_missing_pages(offset_bytes, length_bytes) != 0:
             return False
 
-        first = offset_bytes // PAGE_BYTES
         last = (offset_bytes + length_bytes - 1) // PAGE_BYTES
-        cached_pages = self._result[0]
-        if cached_pages != last - first + 1:
-            return False
-
         try:
             return read_cached(self._descriptor.value, self._probe_buffers, last * PAGE_BYTES) > 0
         except OSError as error:
             return error.errno == errno.EOPNOTSUPP
 
+    def _count_missing_pages(self, offset_bytes: int, length_bytes: int) -> int | None:
+        """Return the number of pages of a range that are neither cached nor being read, or None if that is unknown."""
+        if not self._cachestat(offset_bytes, length_bytes):
+            return None
+        first = offset_bytes // PAGE_BYTES
+        last = (offset_bytes + length_bytes - 1) // PAGE_BYTES
+        return int(last - first + 1 - self._result[0])
+
+    def read(self, descriptor: int, buffers: Sequence[bytearray | memoryview], offset_bytes: int) -> int:
+        """Like :func:`read_cached`, but a miss does not start the readahead of a block device.
+
+        The readahead waits while the device's queue is full, as that of a hung device is. The kernels that lack
+        cachestat do not start it.
+        """
+        if self._is_device and self._count_missing_pages(offset_bytes, sum(map(len, buffers))):
+            raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+        return read_cached(descriptor, buffers, offset_bytes)
+
     def has_partial_pages(self, offset_bytes: int, length_bytes: int) -> bool:
         """Return whether the pages that the range covers only in part are cached. False if unknown.
 
         A write to the range then needs no read from the disk. The probe is a read with RWF_NOWAIT, because cachestat
-        also counts a page that is still being read. It succeeds in a hole, and starts reading a missing page.
+        also counts a page that is still being read. In a file, it succeeds in a hole, and starts reading a missing
+        page.
         """
         descriptor = self._descriptor.value
         end = offset_bytes + length_bytes
         last_page = end - end % PAGE_BYTES
         try:
-            if offset_bytes % PAGE_BYTES and not read_cached(descriptor, self._probe_buffers, offset_bytes):
+            if offset_bytes % PAGE_BYTES and not self.read(descriptor, self._probe_buffers, offset_bytes):
                 return False
-            return not offset_bytes <= last_page < end or read_cached(descriptor, self._probe_buffers, last_page) > 0
+            return not offset_bytes <= last_page < end or self.read(descriptor, self._probe_buffers, last_page) > 0
         except OSError:
             return False
 

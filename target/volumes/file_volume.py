@@ -45,7 +45,7 @@ from storage_model.volume import (
 from target.runtime.loop_handoff import Handoff, current_handoff
 from target.runtime.worker_threads import WorkerThreads
 from target.volumes.atomic_write_log import AtomicWriteLog, replay_atomic_write
-from target.volumes.block_device import check_device, device_volume_id, is_block_device
+from target.volumes.block_device import can_punch_holes, check_device, device_volume_id, is_block_device
 from target.volumes.file_opening import (
     extend_file,
     file_size,
@@ -54,7 +54,7 @@ from target.volumes.file_opening import (
     persist_new_file,
     preallocate,
 )
-from target.volumes.file_system import FileExtents, PageCache, is_on_memory_fs, read_cached, write_durably
+from target.volumes.file_system import FileExtents, PageCache, is_on_memory_fs, write_durably
 from target.volumes.path_errors import explain_open_error
 from target.volumes.shared_flushes import SharedFlushes
 from target.volumes.uncached_reads import UncachedReads
@@ -131,7 +131,9 @@ class FileVolume:
 
         self.read_only = read_only
         self._is_thin = is_thin
-        self._unmap_mode = _FALLOC_FL_KEEP_SIZE | (_FALLOC_FL_PUNCH_HOLE if is_thin else _FALLOC_FL_ZERO_RANGE)
+        # Without WRITE ZEROES, the kernel would write every zero, and a copy of empty regions would fill a thin pool.
+        stays_allocated = not is_thin and (not self.is_device or can_punch_holes(path))
+        self._unmap_mode = _FALLOC_FL_KEEP_SIZE | (_FALLOC_FL_ZERO_RANGE if stays_allocated else _FALLOC_FL_PUNCH_HOLE)
         self._size_bytes = size_bytes
         self._block_length = block_length
 
@@ -141,7 +143,7 @@ class FileVolume:
         self._flush_workers = WorkerThreads(_MAX_THREADS, "flush", (self.disk_id, "flush"))
 
         self._is_in_memory = is_on_memory_fs(descriptor)
-        self._cache = PageCache(descriptor)
+        self._cache = PageCache(descriptor, is_device=self.is_device)
         self._supports_nowait = not self._is_in_memory  # until RWF_NOWAIT fails with EOPNOTSUPP
 
         # An inline write runs on the event loop. After a slow one, writes are watched for stalls, and then diverted to
@@ -383,7 +385,7 @@ class FileVolume:
 
         buffer = bytearray(length_bytes)
         try:
-            if read_cached(self._descriptor, (buffer,), offset_bytes) == length_bytes:
+            if self._cache.read(self._descriptor, (buffer,), offset_bytes) == length_bytes:
                 return buffer
         except OSError as error:  # the caller falls back to a blocking read, which reports any real error
             if error.errno == errno.EOPNOTSUPP:
@@ -395,7 +397,7 @@ class FileVolume:
         if self._zeroing:
             return False
         try:
-            done = (os.preadv if self._is_in_memory else read_cached)(self._descriptor, buffers, offset_bytes)
+            done = (os.preadv if self._is_in_memory else self._cache.read)(self._descriptor, buffers, offset_bytes)
         except OSError:
             return False
         return done == (len(buffers[0]) if len(buffers) == 1 else sum(map(len, buffers)))
@@ -522,7 +524,7 @@ class FileVolume:
             if self._supports_nowait and not self._zeroing:
                 buffer = bytearray(length_bytes)
                 try:
-                    done = read_cached(self._descriptor, (buffer,), offset_bytes)
+                    done = self._cache.read(self._descriptor, (buffer,), offset_bytes)
                     if done == length_bytes:
                         return buffer
                 except OSError as error:  # EAGAIN: not cached. The worker thread reports any other error.

@@ -6,7 +6,7 @@ from typing import cast
 import pytest
 
 from target.runtime.loop_handoff import Handoff, HandoffLoop, current_handoff
-from target.volumes import file_volume
+from target.volumes import file_system, file_volume
 
 
 @pytest.fixture
@@ -27,4 +27,4 @@ def cached_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     tmpfs takes other paths through the volume, and not every file system supports RWF_NOWAIT.
     """
     monkeypatch.setattr(file_volume, "is_on_memory_fs", lambda descriptor: False)
-    monkeypatch.setattr(file_volume, "read_cached", os.preadv)
+    monkeypatch.setattr(file_system, "read_cached", os.preadv)

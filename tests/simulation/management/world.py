@@ -246,7 +246,6 @@ class World(Environment):
             (store_access, "monotonic", self.loop.time),
             (file_volume, "monotonic", self.loop.time),
             (file_system, "read_cached", _read_as_if_cached),
-            (file_volume, "read_cached", _read_as_if_cached),
             (PageCache, "is_clean", _has_no_data),
             (target.health.monitor, "count_allocated_bytes", lambda status: status.st_size),  # writeback changes it
             (os, "statvfs", partial(_report_constant_space, os.statvfs)),

@@ -13,9 +13,9 @@ from target.array.backends import has_atomic_writes
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.memory_store import MemorySideFiles
 from target.snapshots.snapshot_volume import SnapshotVolume
-from target.volumes import file_volume
+from target.volumes import file_system
 from target.volumes.file_volume import FileVolume
-from tests.support.loop_device import LOOP_BYTES, AttachLoop
+from tests.support.loop_device import LOOP_BYTES, AttachLoop, MakeDevice, memory_devices  # noqa: F401 - a fixture
 
 SIZE = LOOP_BYTES
 
@@ -130,7 +130,7 @@ async def test_no_io_runs_on_the_event_loop_during_a_discard(
     discard = asyncio.create_task(volume.unmap(0, 4096))
     await asyncio.sleep(0)
     with monkeypatch.context() as patched:
-        patched.setattr(file_volume, "read_cached", None)  # a call would raise TypeError
+        patched.setattr(file_system, "read_cached", None)  # a call would raise TypeError
         assert volume.read_now(SIZE - 4096, 4096) is None
         assert not volume.readv_now(SIZE - 4096, [memoryview(bytearray(4096))])
         assert await volume.read(SIZE - 4096, 4096) == b"x" * 4096
@@ -138,4 +138,32 @@ async def test_no_io_runs_on_the_event_loop_during_a_discard(
     has_recovered.set()
     await discard
     assert volume.read_now(SIZE - 4096, 4096) == b"x" * 4096
+    await volume.close()
+
+
+def count_written_sectors(device: Path) -> int:
+    return int(Path("/sys/block", device.name, "stat").read_text().split()[6])
+
+
+async def test_unmap_of_a_full_volume_does_not_fill_a_device_without_write_zeroes(make_device: MakeDevice) -> None:
+    device = make_device(8, can_zero=False)
+    volume = FileVolume.open(device, is_thin=False)
+    written = count_written_sectors(device)
+    await volume.unmap(0, volume.size_bytes)
+    await volume.close()
+    assert count_written_sectors(device) == written
+
+
+async def test_miss_on_the_event_loop_sends_the_device_no_request(attach_loop: AttachLoop) -> None:
+    """Such a request would wait if the queue of a hung device were full."""
+    device = attach_loop()
+    volume = FileVolume.open(device)
+    volume._cache.evict(0, SIZE)
+    assert volume.read_now(SIZE // 2, 4096) is None
+    assert not volume.readv_now(SIZE // 2, [memoryview(bytearray(4096))])
+    assert not volume._cache.has_partial_pages(SIZE // 2, 512)
+    assert volume._cache._count_missing_pages(SIZE // 2, 4096) != 0
+
+    await volume.read(SIZE // 2, 4096)
+    assert volume.read_now(SIZE // 2, 4096) == bytes(4096)
     await volume.close()

@@ -40,7 +40,7 @@ class ColdDisk:
         path.write_bytes(b"".join(pages(*range(PAGES))))
         monkeypatch.setattr(file_volume, "is_on_memory_fs", lambda descriptor: False)
         self.volume = FileVolume.open(path)
-        monkeypatch.setattr(file_volume, "read_cached", self.read_cached)
+        monkeypatch.setattr(file_system, "read_cached", self.read_cached)
         monkeypatch.setattr(os, "pread", self._pread)
         monkeypatch.setattr(os, "posix_fadvise", self._fadvise)
 
@@ -157,6 +157,6 @@ async def test_file_system_without_rwf_nowait_gets_individual_reads(
     def unsupported(*arguments: object) -> int:
         raise OSError(errno.EOPNOTSUPP, "not supported")
 
-    monkeypatch.setattr(file_volume, "read_cached", unsupported)
+    monkeypatch.setattr(file_system, "read_cached", unsupported)
     assert await disk.read(2, 7) == pages(2, 7)
     assert disk.submit(2, 7) is None
