@@ -130,7 +130,7 @@ class PageCache:
         """Like :func:`read_cached`, but a miss does not start the readahead of a block device.
 
         The readahead waits while the device's queue is full, as that of a hung device is. The kernels that lack
-        cachestat do not start it.
+        cachestat do not start it. Raises BlockingIOError for a miss, or another OSError.
         """
         if self._is_device and self._count_missing_pages(offset_bytes, sum(map(len, buffers))):
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))

@@ -29,6 +29,8 @@ class Challenge(NamedTuple):
     """The lower bound. The disk must be armed once it reaches ``DEFENCE_TICKS``."""
     is_in_transit: bool = False
     """True while a cause at the S-VOL's array may not have reached the leader."""
+    has_overtaken_reserve: bool = False
+    """True if a cause may have reached the leader after the owner's latest RESERVE, which then is no defence."""
 
     def after_tick(self) -> "Challenge":
         at_least = self.at_least if self.is_in_transit else _increment(self.at_least)
@@ -117,10 +119,13 @@ class ArmingWorld(World):
         challenge: Challenge = after.beyond
         if self._owner(before) != self._owner(after):
             challenge = Challenge()
+        if event[0] == "reserve" and self._is_owner(before, event[1]):
+            challenge = challenge._replace(has_overtaken_reserve=challenge.is_in_transit)
         if event[0] == "command" and self._is_owner(before, event[1]):
             command = before.hosts[event[1]].commands[0]
             if isinstance(command, Command) and command.what == "RESYNC":  # a renewal
-                challenge = challenge._replace(at_most=0 if challenge.is_in_transit else None, at_least=None)
+                may_restart = challenge.is_in_transit or challenge.has_overtaken_reserve
+                challenge = challenge._replace(at_most=0 if may_restart else None, at_least=None)
         if event[0] == "crash":
             challenge = self._add_cause(challenge._replace(at_least=None), after, event[1])
         for site, output in self._list_array_outputs():
@@ -139,7 +144,7 @@ class ArmingWorld(World):
         if view.records[0].committed.owner != self._owner(state) or self._owner(state) is None:
             return challenge  # it precedes the win
         is_in_transit = challenge.is_in_transit or view.role is PairRole.S_VOL
-        return Challenge(challenge.at_most or 0, challenge.at_least or 0, is_in_transit)
+        return Challenge(challenge.at_most or 0, challenge.at_least or 0, is_in_transit, has_overtaken_reserve=True)
 
     # Invariants
 

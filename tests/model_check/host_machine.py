@@ -73,7 +73,9 @@ class HostMachine:
         self._host = host
         self._site = site
         self._connection = SimpleNamespace(
-            relay=SimpleNamespace(target_name=_TARGET, is_reserve_pending=lambda itt: self.held[itt]),
+            relay=SimpleNamespace(
+                initiator_name=f"host{host}", target_name=_TARGET, is_reserve_pending=lambda itt: self.held[itt]
+            ),
             on_decision=self._decided,
             close=lambda reason: self.loop.errors.append(reason),
         )

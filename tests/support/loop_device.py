@@ -51,7 +51,7 @@ def memory_devices(tmp_path: Path, require_root: None, require_tool: Callable[[s
     def make(mebibytes: int, *, sector: int = 512, can_zero: bool = True) -> Path:
         directory = Path(tempfile.mkdtemp(dir=tmp_path))
         subprocess.run(["mount", "-t", "tmpfs" if can_zero else "ramfs", "none", directory], check=True)
-        stack.callback(subprocess.run, ["umount", "--lazy", directory], check=True)
+        stack.callback(subprocess.check_call, ["umount", "--lazy", str(directory)])
 
         attach = stack.enter_context(loop_devices(require_tool("losetup"), directory / "disk"))
         os.truncate(directory / "disk", mebibytes << 20)

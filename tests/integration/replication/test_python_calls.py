@@ -66,7 +66,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProfiledPair]:
     with pytest.MonkeyPatch.context() as patch:
         # As in the daemon, but without busy polling, and without a handoff when another thread holds the GIL.
         patch.setattr(array, "LoopThread", partial(LoopThread, new_event_loop=loop_handoff.HandoffLoop))
-        patch.setattr(array, "Testbed", lambda records: control.Testbed(records=False))
+        patch.setattr(array, "Testbed", lambda records, trace: control.Testbed(records=False, trace=trace))
         patch.setattr(loop_handoff, "HANDOFF_AFTER_SECONDS", 1.0)
         with closing(ProfiledPair(tmp_path_factory.mktemp("sites"))) as pair:
             pair.start_counting()
