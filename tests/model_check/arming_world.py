@@ -127,7 +127,8 @@ class ArmingWorld(World):
                 may_restart = challenge.is_in_transit or challenge.has_overtaken_reserve
                 challenge = challenge._replace(at_most=0 if may_restart else None, at_least=None)
         if event[0] == "crash":
-            challenge = self._add_cause(challenge._replace(at_least=None), after, event[1])
+            # The array challenges the owner only after the metadata write of its start.
+            challenge = self._add_cause(challenge._replace(at_least=None, is_in_transit=True), after, event[1])
         for site, output in self._list_array_outputs():
             if output.to == OBSERVER:  # a reset takes effect when the aborted commands have ended
                 challenge = self._add_cause(challenge, after, site)

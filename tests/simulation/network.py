@@ -96,6 +96,10 @@ class ConnectedSocket(_Socket):
     def getpeername(self) -> Any:
         return self._endpoint.get_extra_info("peername")
 
+    def getsockopt(self, level: int, option: int, length: int) -> bytes:
+        """Return zeros, which as TCP_INFO mean that nothing is being retransmitted."""
+        return bytes(length)
+
     def setblocking(self, is_blocking: bool) -> None:
         """Do nothing, because no call blocks."""
 
