@@ -76,8 +76,13 @@ class SnapshotServices:
         removed = {normalise_name(rule.initiator) for rule in old_rules}
         removed -= {normalise_name(rule.initiator) for rule in rules}
         hosts = {record.export.host for record in self.snapshots.table.list_exported() if record.export is not None}
-        admitted = {host for host in hosts - removed if not rules or any(rule.matches_name(host) for rule in rules)}
-        if revoked := hosts - admitted:
+
+        def is_admitted(host: str) -> bool:
+            # An array without rules admits every host.
+            return not rules or any(rule.matches_name(host) for rule in rules)
+
+        revoked = {host for host in hosts if host in removed or not is_admitted(host)}
+        if revoked:
             task = asyncio.create_task(self.exports.revoke(revoked))
             self._tasks.add(task)
             await asyncio.wait([task], timeout=REVOCATION_WAIT_SECONDS)

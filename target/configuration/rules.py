@@ -306,7 +306,11 @@ def _check_schedules(catalog: Catalog, site: SiteInventory, groups: Groups, kind
 def _select_scheduled(site: SiteInventory, groups: Groups, name: str, schedule: Schedule) -> tuple[Member, ...]:
     """Return the volumes of a schedule at ``site``. One that the peer has added never selects only local volumes."""
     members = groups.select(name)
-    return () if schedule.site == site.peer_serial and not any(each.pair for each in members) else members
+    is_from_peer = schedule.site == site.peer_serial
+    is_replicated = any(each.pair for each in members)
+    if is_from_peer and not is_replicated:
+        return ()
+    return members
 
 
 # Hosts

@@ -173,7 +173,8 @@ class SnapshotTable:
         """Durably apply ``change`` to those of the records that exist. Each key is a number and a volume."""
         async with self.lock_records(volume for _, volume in keys):
             records = [self._records.by_key[key] for key in keys if key in self._records.by_key]
-            await self.save_locked([new for each in records if (new := change(each)) != each])
+            changed = [change(record) for record in records]
+            await self.save_locked([new for old, new in zip(records, changed, strict=True) if new != old])
 
     async def undo_failed_saves(self) -> None:
         """Make sure that a restart finds the present records, even if a save has failed. Raises ``VolumeError``."""

@@ -106,7 +106,13 @@ class Site(IscsiArray):
 
     def list_statuses(self) -> list[PairStatus]:
         """Return this array's status of each pair, or an empty list if the array is not running."""
-        return self.thread.call(lambda: [pair.status() for pair in self.pairs] if self.is_running else [])
+
+        def collect() -> list[PairStatus]:
+            if not self.is_running:
+                return []
+            return [pair.status() for pair in self.pairs]
+
+        return self.thread.call(collect)
 
     def host(self, lun: int = 0, name: str | None = None) -> Device:
         """Log in as a host from ``pairvol host add``: with CHAP, and through its own shim if there is a quorum disk.

@@ -103,4 +103,6 @@ async def _probe(sample: Path, offset: int) -> dict[str, str]:
         return {}
     if status:
         raise UserError(f"--from: {message}", fix="check that blkid is the one of util-linux")
-    return {name: make_printable(value) for name, _, value in (line.partition("=") for line in lines)}
+
+    assignments = [line.partition("=") for line in lines]
+    return {name: make_printable(value) for name, _, value in assignments}

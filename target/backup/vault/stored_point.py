@@ -121,7 +121,11 @@ def parse_file_name(name: str, file_name: str) -> StoredPoint | None:
 
 def choose_label(unix_time: float, taken: Collection[str]) -> str:
     label = datetime.fromtimestamp(unix_time, UTC).strftime(_TIME_FORMAT)
-    return next(each for each in (f"{label}.{n}" if n > 1 else label for n in count(1)) if each not in taken)
+    if label not in taken:
+        return label
+
+    numbered = (f"{label}.{number}" for number in count(2))
+    return next(each for each in numbered if each not in taken)
 
 
 def _parse_time(label: str) -> float:

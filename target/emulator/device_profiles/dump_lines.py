@@ -194,7 +194,8 @@ def find_character_rows(lines: list[str]) -> set[int]:
     Every reply has a zero in its header. Without a row that shows one, no line counts.
     """
     rows = {number: cells for number, line in enumerate(lines, start=1) if (cells := _split_characters(line))}
-    return set(rows) if any(len(cells) >= 4 and _NUL_CHARACTERS & set(cells) for cells in rows.values()) else set()
+    shows_a_zero = any(len(cells) >= 4 and _NUL_CHARACTERS & set(cells) for cells in rows.values())
+    return set(rows) if shows_a_zero else set()
 
 
 def _split_characters(line: str) -> list[str]:

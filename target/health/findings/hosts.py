@@ -99,9 +99,11 @@ def _compare_rules(site: SiteFacts, other: SiteFacts) -> dict[str, tuple[set[int
     """
     if not (site.access and other.access):
         return {}
+
+    names = [rule.initiator for rule in (*site.access, *other.access) if not rule.is_admin]
     return {
         name: (_list_luns(site.access, site.volumes, name), _list_luns(other.access, other.volumes, name))
-        for name in dict.fromkeys(rule.initiator for rule in (*site.access, *other.access) if not rule.is_admin)
+        for name in dict.fromkeys(names)
     }
 
 

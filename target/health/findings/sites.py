@@ -90,7 +90,10 @@ def check_addresses(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
     for site in sites:
         for each in site.unavailable_addresses:
             # As for volumes, a refusal at the peer is only a risk while this site serves.
-            refused = tuple(volume.name for volume in site.volumes) if each.blocks_logins and site is sites[0] else ()
+            refused: tuple[str, ...] = ()
+            if each.blocks_logins and site is sites[0]:
+                refused = tuple(volume.name for volume in site.volumes)
+
             yield Finding(
                 Kind.NOT_LISTENING,
                 site.name,

@@ -137,11 +137,10 @@ async def list_losses(context: Context, request: _HostRequest) -> Plan:
 
     catalog = context.catalog.version.catalog
     granted = catalog.list_host_volumes(catalog.hosts.get(name, Host()), context.array.config.serial)
-    texts += [
-        f"{name} loses volume {volume.name}, on which it keeps a reservation or registration"
-        for volume in (SiteVolume(context.array, context.reloader, each) for each in granted)
-        if volume.name not in request.volumes and volume.config and name in volume.list_reserving_hosts()
-    ]
+    for volume_name in granted:
+        volume = SiteVolume(context.array, context.reloader, volume_name)
+        if volume.name not in request.volumes and volume.config and name in volume.list_reserving_hosts():
+            texts.append(f"{name} loses volume {volume.name}, on which it keeps a reservation or registration")
 
     texts += [
         f"{name} loses the export of snapshot {record.name} of {record.scope} at {context.site}"

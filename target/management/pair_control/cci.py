@@ -21,7 +21,11 @@ def translate_cci_options(arguments: Sequence[str], name: str) -> list[str]:
 
     CCI's copy pace (``-c 15``) is dropped. pairvol throttles by rate, set with ``copy_rate`` or ``pair throttle``.
     """
-    words = [f"--instance={match[1]}" if (match := _INSTANCE_OPTION.fullmatch(each)) else each for each in arguments]
+    words = []
+    for argument in arguments:
+        instance = _INSTANCE_OPTION.fullmatch(argument)
+        words.append(f"--instance={instance[1]}" if instance else argument)
+
     if name == "pairdisplay":
         columns = "".join(word[2:] for word in words if _FORMAT_OPTION.fullmatch(word))
         return [f"--columns={columns}" if _FORMAT_OPTION.fullmatch(word) else word for word in words]

@@ -72,7 +72,8 @@ _CONTENT_USAGE = {Content.EMPTY: Usage.NONE, Content.UNKNOWN: Usage.UNKNOWN_CONT
 async def find_usage(replica: Replica, requester: ITNexus | None = None) -> Usage:
     """Return the usage of the local volume, ignoring the session ``requester``. Unreadable blocks count as data."""
     is_served = not replica.is_quarantined
-    usage = Usage.HOSTS if is_served and any(host != requester for host in replica.hooks.list_hosts()) else Usage.NONE
+    has_other_hosts = is_served and any(host != requester for host in replica.hooks.list_hosts())
+    usage = Usage.HOSTS if has_other_hosts else Usage.NONE
     deadline = replica.group.now() + _SCAN_SECONDS
     try:
         return usage | _CONTENT_USAGE[await scan_content(replica.volume, lambda: replica.group.now() >= deadline)]

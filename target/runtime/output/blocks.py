@@ -92,4 +92,10 @@ Output = str | Iterable[Block]
 
 def format_plain(blocks: Iterable[Block]) -> list[str]:
     """Return the lines of ``blocks``, without styles and without wrapping."""
-    return [line for block in blocks for line in ([block] if isinstance(block, str) else block.format_plain())]
+    lines = []
+    for block in blocks:
+        if isinstance(block, str):
+            lines.append(block)
+        else:
+            lines += block.format_plain()
+    return lines

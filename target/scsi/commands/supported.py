@@ -45,9 +45,13 @@ def is_supported(row: CommandRow, lu: LogicalUnit) -> bool:
 
 def list_commands(rows: Iterable[CommandRow], lu: LogicalUnit) -> Sequence[ListedCommand]:
     """Return the commands that REPORT SUPPORTED OPERATION CODES reports for the LU."""
-    commands = lu.features.listed_commands or [
-        list_command(row if lu.is_thin else _clear_unmap_bit(row)) for row in rows if is_supported(row, lu)
-    ]
+    commands = lu.features.listed_commands  # those of a device profile
+    if not commands:
+        supported = [row for row in rows if is_supported(row, lu)]
+        if not lu.is_thin:
+            supported = [_clear_unmap_bit(row) for row in supported]
+        commands = tuple(list_command(row) for row in supported)
+
     return commands if lu.features.has_fua else [replace(each, usage=_clear_fua(each.usage)) for each in commands]
 
 
