@@ -28,7 +28,7 @@ from storage_model.pair.record import Restart
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole, PairState
 from storage_model.process.version import VERSION
-from storage_model.protocol.hello_frames import HOST_REPORTS_VERSION, VERSIONS
+from storage_model.protocol.hello_frames import VERSIONS
 from storage_model.protocol.pair_status import HostService, PairStatus
 from storage_model.release import Release
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, describe_lost_regions
@@ -659,8 +659,7 @@ class HealthMonitor:
 
         replica = control.replica
         hosts = tuple(sorted(set(self._list_initiators(config.lun))))
-        is_reported_by_peer = replica.identity.is_active_active or replica.link.version >= HOST_REPORTS_VERSION
-        if not hosts or at_peer is None or not is_reported_by_peer or replica.state is not PairState.PAIR:
+        if not hosts or at_peer is None or replica.state is not PairState.PAIR:
             return hosts, ()
 
         missing = (name for name in hosts if name not in at_peer.hosts)
@@ -672,10 +671,6 @@ class HealthMonitor:
         hosts = self._writes.list_hosts(unit.lun)
         if not hosts:
             return ()
-
-        if (peer := self._remote.peer) is not None and peer.link.version < HOST_REPORTS_VERSION:
-            # That peer does not report whether it admits the writes that this array rejects.
-            hosts = [each for each in hosts if each.state is not WriteState.REJECTED]
 
         wanted = {nexus.initiator_name for nexus in unit.reservation.persistent.registrations}
         if at_peer is not None:

@@ -104,9 +104,7 @@ class FrozenVersion:
 PREVIOUS_VERSION = FrozenVersion.of(PREVIOUS_RELEASE)
 COMING_VERSION = FrozenVersion.of(RELEASE)
 """The directory that ``tests.upgrade.freeze`` creates. It does not exist until the release is prepared."""
-SUPPORTED_VERSIONS = [
-    each for each in (PREVIOUS_VERSION, FrozenVersion.of("0.4.0"), COMING_VERSION) if each.path.exists()
-]
+SUPPORTED_VERSIONS = [each for each in (PREVIOUS_VERSION, COMING_VERSION) if each.path.exists()]
 """The versions whose state this checkout opens directly."""
 
 

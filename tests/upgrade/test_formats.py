@@ -23,13 +23,7 @@ STEPS = {
     "vault": "raise FORMAT_VERSION in target/backup/model/records.py, and keep reading the previous files",
     "api": "raise API_VERSION in target/api/protocol.py, and keep serving the previous paths",
 }
-HANDLED_CHANGES = {
-    "link PeerStatusFlag.SUSPECT": "0.3.0 never sends it",
-    "link InstallationRule": "0.3.0 never sends the rule wwid, which each site evaluates for itself",
-    "link LinkFacts.rebuild_commands": "health reads only those of its own site",
-    "link CatalogProblem.choices": "it is ignored; the site that must run these commands shows them",
-    "link VolumeFacts.restore_command": "it is ignored; the site that must run this command shows it",
-}
+HANDLED_CHANGES: dict[str, str] = {}
 """The declarations that no longer accept all data of the previous release, and the reason why that is safe."""
 
 

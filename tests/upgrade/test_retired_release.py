@@ -1,8 +1,6 @@
 """The release before the previous one is refused, but its state works once the previous release has taken it over."""
 
 import os
-import sqlite3
-from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -14,62 +12,23 @@ from target.state.metadata_store import METADATA_FILE
 from target.testing.harness.processes import ROOT
 from target.testing.harness.waiting import wait_until
 from tests.upgrade.frozen import (
-    Expected,
     FrozenVersion,
     UpgradeSites,
 )
 from tests.upgrade.frozen_backups import source_and_vault, unpack_backups
-from tests.upgrade.history import export_release, run_script
+from tests.upgrade.history import export_release
 from tests.upgrade.scenarios import check_backups_continue, check_rolling_upgrade, check_state_is_served
 
 # One pytest-xdist worker runs all tests, because they share the fixed ports.
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("upgrade")]
 
-RETIRED_RELEASE = "0.2.0"
+RETIRED_RELEASE = "0.3.0"
 RETIRED_VERSION = FrozenVersion.of(RETIRED_RELEASE)
-_SET_RARE_FIELDS = """
-import sqlite3, sys
-from dataclasses import replace
-from storage_model.pair.record import PairRecord
-
-with sqlite3.connect(sys.argv[1]) as database:
-    (text,) = database.execute("SELECT record FROM pair WHERE name = 'ap'").fetchone()
-    record = PairRecord.decode(text)
-    epoch = replace(record.committed, overruled_epoch=1, accepts_suspect=True)
-    record = replace(record, committed=epoch, peer_takeover_epoch=1, is_suspect=True)
-    database.execute("UPDATE pair SET record = ? WHERE name = 'ap'", (record.encode(),))
-database.close()
-"""
-"""A script for the retired release, which sets the fields that only a forced takeover or a missing store leaves."""
-_CONVERT = """
-import asyncio, pathlib, sqlite3, sys
-from storage_model.process.version import VERSION
-from storage_model.protocol.hello_frames import VERSIONS
-from storage_model.release import Release
-from target.state.metadata_store import MetadataStore
-
-(peer,) = sqlite3.connect(sys.argv[1]).execute("SELECT serial FROM peer").fetchone()
-with MetadataStore(pathlib.Path(sys.argv[1]), "", given=False) as store:
-    asyncio.run(store.save_peer_release(peer, Release(VERSION, VERSIONS)))
-"""
-"""A script that converts the metadata and notes the upgraded peer. As for an offline volume, it saves no record."""
 
 
 @pytest.fixture(scope="module")
 def retired_code(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return export_release(RETIRED_RELEASE, tmp_path_factory.mktemp("retired"))
-
-
-def unpack_with_rare_fields(sites: UpgradeSites, retired_code: Path) -> Expected:
-    expected = sites.unpack(RETIRED_VERSION)
-    for site in sites.both:
-        run_script(retired_code, _SET_RARE_FIELDS, site.state / METADATA_FILE)
-    return expected
-
-
-def dump_metadata(site: ManagedSite) -> str:
-    with closing(sqlite3.connect(site.state / METADATA_FILE)) as database:
-        return "\n".join(database.iterdump())
 
 
 def read_files(directory: Path) -> dict[Path, object]:
@@ -140,42 +99,28 @@ async def test_backups_are_refused_until_the_previous_release_has_run(previous_c
     await check_backups_continue(tmp_path)
 
 
-async def test_records_that_the_previous_release_never_saved_are_served(
-    sites: UpgradeSites, retired_code: Path, previous_code: Path
-) -> None:
-    expected = unpack_with_rare_fields(sites, retired_code)
-    for site in sites.both:
-        run_script(previous_code, _CONVERT, site.state / METADATA_FILE)
-        for field in ("overruled_epoch", "peer_takeover_epoch", "is_suspect", "is_closed"):
-            assert f'"{field}"' in dump_metadata(site)
-
-    await check_state_is_served(sites, expected)
-
-
-async def test_rolling_upgrade_of_inherited_state_loses_no_write(
-    sites: UpgradeSites, retired_code: Path, previous_code: Path
-) -> None:
-    expected = unpack_with_rare_fields(sites, retired_code)
+async def test_rolling_upgrade_of_inherited_state_loses_no_write(sites: UpgradeSites, previous_code: Path) -> None:
+    expected = sites.unpack(RETIRED_VERSION)
     await check_rolling_upgrade(sites, expected, previous_code, ("paris", "berlin"))
 
 
 async def test_inherited_cluster_gets_automatic_failover_only_by_command(
-    sites: UpgradeSites, retired_code: Path, previous_code: Path
+    sites: UpgradeSites, retired_code: Path, previous_code: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    """The group has two quorum disks and two fence levels, which commands no longer allow."""
+    """The group has two quorum disks and two fence levels, which only the commands of 0.2.0 allowed."""
     berlin, paris = sites.both
 
     async def list_fences() -> list[str]:
         volumes = (await paris.manage("volume list"))["volumes"]
         return [each["fence"] for each in volumes if each["group"] == "shop"]
 
-    sites.unpack(RETIRED_VERSION)
-    sites.use_code(retired_code)
+    sites.unpack(FrozenVersion.of("0.2.0"))
+    sites.use_code(export_release("0.2.0", tmp_path_factory.mktemp("first")))
     await sites.start()
     for volume in ("db 1M", "q1 1M --quorum", "q2 1M --quorum"):
         await sites.run(berlin, f"volume add {volume} --active-passive --group shop")
 
-    for code in (previous_code, ROOT):
+    for code in (retired_code, previous_code, ROOT):
         await sites.stop()
         sites.use_code(code)
         await sites.start()

@@ -7,7 +7,6 @@ pair is held meanwhile, so a failover or a claim of the quorum disk can overtake
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, Refusal, Side
-from storage_model.protocol.hello_frames import KEEP_MISMATCH_VERSION
 from storage_model.protocol.link_frames import Answer, FrameType, ReadyFlag
 from target.replication.link.interface import LinkDown
 from target.replication.replica.replica import Replica
@@ -25,8 +24,6 @@ async def snapshot_target(replica: Replica, request: PairRequest, images: GroupI
 async def _keep_at_peer(replica: Replica) -> bool:
     if not replica.is_connected:
         raise PairRefused(Refusal.PEER_UNREACHABLE)
-    if replica.link.version < KEEP_MISMATCH_VERSION:
-        return True  # that release attempts the snapshot only in the commit
     try:
         reply = await replica.link.request(replica.make_frame(FrameType.READY, flags=ReadyFlag.KEEP_MISMATCH))
     except LinkDown:

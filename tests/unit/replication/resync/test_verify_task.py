@@ -144,16 +144,6 @@ async def test_claim_that_overtakes_a_repair_shares_its_snapshot(pair: Pair) -> 
     assert len(pair.b.array.snapshots.table.list_records()) == 1
 
 
-async def test_peer_of_the_previous_release_takes_its_snapshot_in_the_commit(pair: Pair) -> None:
-    await find_mismatch(pair)
-    with (
-        patch("target.replication.control.repair.KEEP_MISMATCH_VERSION", pair.a.replica.link.version + 1),
-        patch.object(pair.b.control, "_handle_ready", side_effect=AssertionError),
-    ):
-        await resync(pair, pair.a, PairOut.RESYNC)
-    assert any(each.name.startswith("mismatch-") for each in pair.b.array.snapshots.table.list_records())
-
-
 @pytest.mark.parametrize("event", ["link loss", "restart", "swap"])
 async def test_resync_without_an_operators_source_leaves_a_mismatch_alone(pair: Pair, event: str) -> None:
     await pair.a.write(3 * PER_REGION, "leaves a write intent")
