@@ -161,6 +161,13 @@ def _import_programs() -> None:
     gc.enable()
 
 
+def _save_coverage() -> None:
+    """Under coverage.py, save the lines that the imports have run. Otherwise each child would save them again."""
+    coverage = sys.modules.get("coverage")
+    if coverage is not None and (measurement := coverage.Coverage.current()):
+        measurement.save()
+
+
 def _fork_for_each_request() -> tuple[bytes, list[int]]:
     """Serve the socket on standard input until it is closed. Returns only in a child, with its request."""
     with socket.socket(fileno=os.dup(0)) as requests:
@@ -199,6 +206,7 @@ def _exit_without_teardown(status: int) -> None:
 
 def _serve() -> None:
     _import_programs()
+    _save_coverage()
     request, (reports, output, errors) = _fork_for_each_request()
     _fork_and_report(reports)
     for number, descriptor in enumerate((os.open(os.devnull, os.O_RDONLY), output, errors)):
