@@ -408,6 +408,7 @@ class Connection:
         """
         if self._tasks is not None and self._is_data_owed:
             self._send_nop_in(wants_reply=False)  # a host that has closed its socket still resets the connection
+            self._ping_ttt = (self._ping_ttt + 1) % RESERVED_TAG  # a reply to an earlier ping no longer counts
             self._tasks.hold_r2ts(self._send_nop_in)
         else:
             self._send_nop_in()

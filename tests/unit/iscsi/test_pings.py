@@ -1,9 +1,17 @@
 """No ping asks for a reply while the initiator owes write data, because libiscsi 1.19 would then log in again."""
 
-from storage_model.standards.iscsi_pdu import RESERVED_TAG, DataOutPdu, NopInPdu, Pdu, R2TPdu, TaskManagementRequestPdu
+from storage_model.standards.iscsi_pdu import (
+    RESERVED_TAG,
+    DataOutPdu,
+    NopInPdu,
+    NopOutPdu,
+    Pdu,
+    R2TPdu,
+    TaskManagementRequestPdu,
+)
 from storage_model.standards.scsi_task import TaskFunction
 from target.iscsi.connection import Phase
-from target.iscsi.events import Limits
+from target.iscsi.events import Limits, PingAnswered
 from tests.support.iscsi_driver import Driver, good, logged_in
 
 BURST_BYTES = 512
@@ -59,6 +67,19 @@ def test_unanswered_r2t_blocks_other_writes_only_until_the_ping_times_out() -> N
     driver.send(driver.write(2, 2 * BURST_BYTES))
     driver.connection.cancel_ping()
     assert describe(driver.received()) == ["R2TPdu"]
+
+
+def test_late_reply_to_an_earlier_ping_does_not_answer_a_waiting_one() -> None:
+    """Otherwise nobody would cancel the waiting ping, which holds back the R2Ts of all writes."""
+    driver = logged_in(good, FirstBurstLength=str(BURST_BYTES))
+    driver.connection.send_ping()
+    (earlier,) = driver.received()
+    assert isinstance(earlier, NopInPdu)
+
+    driver.send(driver.write(1, 2 * BURST_BYTES))
+    driver.connection.send_ping()
+    driver.send(NopOutPdu(immediate=True, ttt=earlier.ttt, cmd_sn=101))
+    assert PingAnswered() not in driver.events
 
 
 def test_silent_host_that_owes_data_loses_its_session_after_the_usual_time() -> None:
