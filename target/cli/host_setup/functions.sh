@@ -329,7 +329,9 @@ format_rules() {
         echo "ENV{DM_UUID}==\"mpath-$2\", SYMLINK+=\"pairvol/$1\""
         echo "ENV{DM_UUID}==\"part*-mpath-$2\", ENV{DM_PART}==\"?*\", SYMLINK+=\"pairvol/$1-part\$env{DM_PART}\""
         # A reload of the map resets its read-ahead, but also sends an event. LVM copies the value at activation.
-        [ "$4" = 0 ] || echo "ACTION!=\"remove\", ENV{DM_UUID}==\"*mpath-$2\", ATTR{queue/read_ahead_kb}=\"$4\""
+        # udev cannot compare numbers, so it keeps any value with four digits, such as that of a tuning profile.
+        [ "$4" = 0 ] || echo "ACTION!=\"remove\", ENV{DM_UUID}==\"*mpath-$2\"," \
+            "ATTR{queue/read_ahead_kb}!=\"????*\", ATTR{queue/read_ahead_kb}=\"$4\""
     else # only the path through the shim can reserve a quorum disk
         echo "ENV{DEVTYPE}==\"disk\", ENV{ID_SERIAL}==\"$2\", ENV{ID_PATH}==\"ip-$shim_portal-*\"," \
             "SYMLINK+=\"pairvol/$1\""

@@ -190,6 +190,9 @@ async def test_read_ahead_reaches_lvm_and_survives_a_reload_and_a_reboot(sites: 
     await reboot(node)
     assert await list_read_ahead() == [1024] * 3
 
+    await node.run("blockdev --setra 8192 /dev/pairvol/db; udevadm trigger /dev/pairvol/db")
+    assert await list_read_ahead() == [4096, 1024, 1024]
+
     (block,) = (each for each in page("target/docs/multipath.md").blocks if "71-read-ahead.rules" in each.text)
     await node.write_file("/etc/udev/rules.d/71-read-ahead.rules", block.text)
     await node.run("udevadm control --reload; udevadm trigger /dev/pairvol/db*")
