@@ -12,18 +12,28 @@ _SOURCE = "/opt/pairvol/source"
 _PREVIOUS_SOURCE = "/usr/local/lib/pairvol/previous"
 _SEARCH_PATH = "/usr/local/lib/pairvol/lib/python*/site-packages/checkout.pth"
 _PACEMAKER_ORDER = "[Unit]\nAfter=pairvol-shim.service open-iscsi.service multipathd.service\n"
-_STATEMENTS_OF_CHALLENGE = re.compile(r"^\w+ challenge\b(.*\\\n)*.*\n", re.MULTILINE)
+_PREVIOUS_SETTINGS = {
+    "quorum params group=shop meta failure-timeout=60s": "quorum params lun=0 data=/dev/pairvol/data",
+    "challenge params group=shop": "challenge params lun=0",
+    "op monitor interval=5s timeout=60s\ncolocation": "op monitor interval=300s timeout=60s\ncolocation",
+    " force_unmount=safe": "",
+    "  consensus: 300\n": "",
+}
+"""Text in the files of the page, and the text that the previous release had in its place."""
 
 
 class PreviousCluster(QuorumCluster):
-    """The cluster without the resource ``challenge``, whose agent the previous release lacks."""
+    """The cluster as the page of the previous release has set it up."""
 
-    has_challenge = False
+    has_new_settings = False
 
     def _fill_in(self, text: str) -> str:
-        text = text.replace("/dev/pairvol/data", self.device)
-        text = text.replace("quorum params group=shop", f"quorum params lun=0 data={self.device}")
-        return text if self.has_challenge else _STATEMENTS_OF_CHALLENGE.sub("", text)
+        if self.has_new_settings:
+            return text
+
+        for new, previous in _PREVIOUS_SETTINGS.items():
+            text = text.replace(new, previous)
+        return text.replace("/dev/pairvol/data", self.device)
 
     async def run(self, command: Command) -> str:
         if command.text == "pairvol status" or "--script" in command.text:  # their output has changed
@@ -34,11 +44,14 @@ class PreviousCluster(QuorumCluster):
         return output
 
     async def _run_at_node(self, node: Node, text: str) -> str:
-        """Paste the section and the commands that the previous release prints in place of a script."""
+        if text == "pairvol config check":  # the first command after the page's step "Install the new version"
+            await _install_from(node, _SOURCE, RELEASE)
+
         host_add = re.match(r"\((pairvol host add .*) --script", text)
         if host_add is None:
-            return await node.run(text)
+            return await super()._run_at_node(node, text)
 
+        # In place of a script, the previous release prints a section and commands to paste.
         ((section, commands),) = re.findall(r"(?ms)^(devices \{$.*?^\})$(.*)", await node.run(host_add[1]))
         await node.write_file("/etc/multipath.conf", f"{section}\n")
         await node.write_file("/etc/systemd/system/pacemaker.service.d/pairvol.conf", _PACEMAKER_ORDER)
@@ -64,22 +77,16 @@ async def _install_from(node: Node, source: str, release: str) -> None:
     assert f"pairvol {release}" in await node.run("pairvol --version")
 
 
-async def upgrade_in_turn(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
-    """Follow "Upgrade from 0.3.0". It begins with the standby, so that the service moves only once."""
+async def upgrade_each_machine(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
     for node in (standby, owner):
-        await node.run(f"crm_attribute --node {node.name} --name standby --update on; crm_resource --wait")
+        await cluster.follow("Upgrade each machine", as_node1=node)
 
-        await _install_from(node, _SOURCE, RELEASE)
-        await node.run("pairvol config check")
-        await node.run("systemctl restart pairvol")
-        await node.run("systemctl restart pairvol-shim")
 
-        await node.run("pairvol pair wait shop in-sync")
-        await node.run(f"(pairvol host set {node.name} --script || echo exit 1) | sh")
-        await node.run(f"crm_attribute --node {node.name} --name standby --update off")
-
+async def switch_to_the_new_settings(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
     assert isinstance(cluster, PreviousCluster)
-    cluster.has_challenge = True
+    cluster.has_new_settings = True
     await cluster.write_files()
-    await standby.run("crm configure load update /root/shop.crm")
-    await standby.until(f"crm_resource --locate --resource challenge | grep {standby.name}")
+    await cluster.follow("Switch to the new settings", as_node1=owner)
+
+    for node in (owner, standby):
+        assert "= 300" in await node.run("corosync-cmapctl -g runtime.config.totem.consensus")
