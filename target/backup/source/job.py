@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from storage_model.errors import UserError
+from storage_model.errors import ErrorCode, UserError
 from storage_model.formats import Request
 from storage_model.options.copy_priority import CopyPriority
 from storage_model.options.sizes import format_bytes
@@ -285,8 +285,12 @@ class BackupJob(ScheduledJob[BackupSchedule]):
         if not (rivals := list_rivals(points, present)) or not list_newer(points, self._place(points)[0]):
             return
 
-        # If this fails, the job is retried, because the peer is not asked again after the next point.
-        point_id = await self._fetch_kept_point(KeptPointRequest(self.name, tuple(rivals), present.wwids))
+        try:
+            point_id = await self._fetch_kept_point(KeptPointRequest(self.name, tuple(rivals), present.wwids))
+        except UserError as error:
+            if error.code is ErrorCode.REFUSED:  # the peer does not trust the link; the point is then reported as newer
+                return
+            raise  # retry, because the peer is not asked again after the next point
         if point_id and self._describe_mirrored() is not None:
             self._marks.set(self.name, adopt_point(self._marks.get(self.name), point_id, present))
 

@@ -9,7 +9,6 @@ from unittest.mock import patch
 import pytest
 
 from storage_model.errors import ErrorCode, UserError
-from target.assembly.command_table import PEER_STEPS
 from target.management.execution.context import PeerSession
 from target.management.execution.scheduled_job import REFRESH_SECONDS
 from tests.simulation.management.steps import (
@@ -154,15 +153,14 @@ def test_unanswered_query_is_repeated_before_the_next_point(
     simulate(partial(resolve_while_the_query_times_out, code=code))
 
 
-async def resolve_with_previous_release(world: World) -> None:
+async def resolve_over_an_untrusted_link(world: World) -> None:
     await diverge(world, "berlin")
-    with patch.dict(PEER_STEPS):
-        del PEER_STEPS["backup.kept_point"]
+    with patch("target.backup.service.require_trusted_link", side_effect=UserError("the link has no TLS", "")):
         await world.must("pair resync log --from berlin --force --wait")
         await expect_newer(world, ["berlin"])
 
 
-def test_backups_continue_and_the_point_is_held_if_the_peer_lacks_the_step(
+def test_backups_continue_and_the_point_is_held_if_the_peer_refuses_the_query(
     simulate: Callable[[Scenario], None],
 ) -> None:
-    simulate(resolve_with_previous_release)
+    simulate(resolve_over_an_untrusted_link)
