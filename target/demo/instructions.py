@@ -16,7 +16,7 @@ def print_instructions(sites: Sites) -> None:
 
     transcript.begin_section(
         "Both sites stay up",
-        "Run any command in another terminal. The last one admits your own initiator, and prints its login:",
+        "The demo's hosts have logged out. Run any command in another terminal; the last one admits your initiator:",
     )
     transcript.print_commands(
         f"{berlin} status",

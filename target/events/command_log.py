@@ -4,7 +4,7 @@ import logging
 from collections.abc import Callable
 
 from storage_model.errors import CheckCondition
-from storage_model.nexus import ITNexus
+from storage_model.nexus import ITNexus, shorten_name
 from storage_model.pair.states import Refusal
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimitedLog
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
@@ -46,15 +46,19 @@ class CommandLog:
         """
         session = portal.find_session(nexus)
         origin = nexus.initiator_name if session is None else session.origin
-        label = _describe_pair_control(unit, command)
-        level = logging.DEBUG if _is_arbitration(unit, command) else logging.INFO
+        is_arbitration = _is_arbitration(unit, command)
+        label = _describe_arbitration(unit, command) if is_arbitration else _describe_pair_control(unit, command)
+        level = logging.DEBUG if is_arbitration else logging.INFO
 
         def log_outcome(error: BaseException | str | None) -> None:
             if error is None:
                 log.log(level, "%s by %s: accepted", label, origin)
             elif isinstance(error, CheckCondition):
                 refusal = _REFUSALS.get((error.sense_key, error.asc_ascq))
-                self.log_refusal(label, origin, error if refusal is None else refusal.describe(self._sites))
+                reason = str(error) if refusal is None else refusal.describe(self._sites)
+                if is_arbitration:
+                    reason += _describe_owner(unit)
+                self.log_refusal(label, origin, reason)
             else:
                 self.log_refusal(label, origin, str(error) or "aborted before its outcome was known")
 
@@ -88,6 +92,18 @@ def _is_arbitration(unit: LogicalUnit, command: PairControlOut) -> bool:
     is_quorum = unit.pair is not None and unit.pair.is_quorum
     has_claim = bool(command.parameter_list_length) and command.service_action in _ARBITRATION_ACTIONS
     return is_quorum and has_claim and not command.options
+
+
+def _describe_arbitration(unit: LogicalUnit, command: PairControlOut) -> str:
+    """Name a shim's command for the command of its host, because a "swap resync" would read as a repair."""
+    assert unit.pair is not None
+    operation = "RELEASE" if command.service_action is PairOut.WITHDRAW else "RESERVE"
+    return _join(f"{operation} of", unit.pair.status().pair_name, [])
+
+
+def _describe_owner(unit: LogicalUnit) -> str:
+    owner = None if unit.pair is None else unit.pair.status().owner
+    return "" if owner is None else make_printable(f"; {shorten_name(owner.initiator_name)} owns the quorum disk")
 
 
 def _describe_pair_control(unit: LogicalUnit, command: PairControlOut) -> str:

@@ -408,5 +408,5 @@ def _describe_failover(cluster: _Cluster, nodes: Sequence[NodeHealth]) -> str:
     # The volumes would fail over, but the service also needs a node at the surviving site.
     able_sites = {node.site for node in nodes if node.can_take_over}
     if lacking := [site for site in (cluster.disk.site, cluster.disk.peer) if site not in able_sites]:
-        return f"no node at {' or '.join(lacking)} can take over"
+        return f"no node at {' or '.join(lacking)} has its storage ready"
     return "storage protected against the loss of either site"

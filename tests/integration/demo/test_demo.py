@@ -95,7 +95,9 @@ def test_demo_fits_two_screens_and_keeps_usable_sites(tmp_path: Path) -> None:
         assert len(final_states) == 2
         for volume, state in final_states.items():
             assert re.search(rf"^{volume} .* {state}", status, re.MULTILINE), status
-        assert "berlin" in run_printed(demo.read_until(" events"))
+        events = run_printed(demo.read_until(" events"))
+        assert re.search(r"RESERVE of quorum by .*: refused: .*; \w+-host owns the quorum disk", events), events
+        assert not re.search(r"resync.*refused", events), events
         assert "--script" in run_printed(demo.read_until(" host add "))
         with open_printed(demo.read_until("iscsi://")) as berlin, open_printed(demo.read_until("iscsi://")) as paris:
             assert berlin.send(RESERVE).is_good

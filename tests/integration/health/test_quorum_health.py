@@ -172,7 +172,7 @@ async def test_health_follows_a_tiebreak_and_the_loss_of_the_witness(tmp_path: P
         await cluster.run(f"volume add data 1M --active-passive {GROUP}")
         await start_owner(cluster)
         await cluster.run("pair wait cluster protected")
-        assert "Cluster cluster: no node at paris can take over" in await cluster.run("status")
+        assert "Cluster cluster: no node at paris has its storage ready" in await cluster.run("status")
         standby = await (await cluster.add_host("node2", "paris", GROUP)).log_in()
         assert "Cluster cluster: storage protected against the loss of either site" in await cluster.run("status")
 
