@@ -349,9 +349,7 @@ def _report_unfenced(view: VolumeView, owner: str, writers: Sequence[str]) -> Fi
     detail = "the agent fences a volume once it is attached and unused on the owner (with data=, only if listed there)"
     attach = Fix(f"For the script that attaches it on {node}", format_command("pairvol host add {} --script", owner))
     read_log = Fix(f"If it stays unfenced, run on {node}", "journalctl -t pairvol-quorum")
-
-    # The kinds are part of the link's format, so a new one would need a new version.
-    return view.report(Kind.GROUP_DIVIDED, text, detail, attach, read_log)
+    return view.report(Kind.NOT_FENCED, text, detail, attach, read_log)
 
 
 # Its presentation
