@@ -62,10 +62,9 @@ _IDENTITY_ADVICE = dict.fromkeys(
     ("--vendor", "--product", "--serial"), "--identity for a migrated disk, or pairvol serve --volume for a test disk"
 )
 _ADD_EPILOG = """\
-Without --active-active or --active-passive, the volume takes the mode of an existing --group, or else exists at this
-site only. An existing local volume of that name is replicated, and keeps its data. An interrupted command completes by
-itself.
 --quorum and --auto-failover need two sites, and imply --active-passive unless you give another mode.
+Any other volume without a mode takes that of an existing --group, or else exists at this site only.
+An existing local volume of that name is replicated, and keeps its data. An interrupted command completes by itself.
 An active/passive volume inherits automatic failover or the fence level from its group. By default, a new group has
 automatic failover if it starts with a quorum disk, and otherwise the fence level never.
 
@@ -131,7 +130,7 @@ def _add_setting_arguments(parser: argparse.ArgumentParser, group_default: str) 
 
     background = parser.add_argument_group("background work")
     for name, option in list_options().items():
-        background.add_argument(spell_option(name), metavar=option.metavar, help=f"{option.help}; {DEFAULT} resets it")
+        background.add_argument(spell_option(name), metavar=option.metavar, help=f"{option.help}; '{DEFAULT}' resets it")
 
 
 def _read_settings(args: argparse.Namespace) -> dict[str, Any]:
@@ -167,7 +166,7 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "size", metavar="SIZE", nargs="?", help="size, such as 100G (default: that of the image or existing store)"
     )
-    _add_setting_arguments(parser, "NAME")
+    _add_setting_arguments(parser, "the volume's name")
 
     disk = parser.add_argument_group("disk properties")
     disk.add_argument("--lun", type=int, metavar="N", help="LUN (default: the first that is unused at both sites)")
