@@ -87,7 +87,7 @@ def test_two_disks_with_one_name_get_their_sites_as_suffixes() -> None:
 def test_only_a_volume_with_confirmed_reads_gets_a_read_ahead(tmp_path: Path) -> None:
     volumes = (HostVolume("db", 0, "3a", has_confirmed_reads=True), HostVolume("log", 1, "3b"))
     rules = declare_volumes(replace(BERLIN, volumes=volumes), tmp_path)
-    assert 'ATTR{queue/read_ahead_kb}="1024"' in rules["name-db.rules"]
+    assert '"*mpath-3a", ATTR{queue/read_ahead_kb}!="????*", ATTR{queue/read_ahead_kb}="1024"' in rules["name-db.rules"]
     assert "read_ahead" not in rules["name-log.rules"]
 
 
