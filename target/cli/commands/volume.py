@@ -130,7 +130,9 @@ def _add_setting_arguments(parser: argparse.ArgumentParser, group_default: str) 
 
     background = parser.add_argument_group("background work")
     for name, option in list_options().items():
-        background.add_argument(spell_option(name), metavar=option.metavar, help=f"{option.help}; '{DEFAULT}' resets it")
+        background.add_argument(
+            spell_option(name), metavar=option.metavar, help=f"{option.help}; '{DEFAULT}' resets it"
+        )
 
 
 def _read_settings(args: argparse.Namespace) -> dict[str, Any]:
