@@ -43,10 +43,15 @@ class PreviousCluster(QuorumCluster):
             self.device = f"/dev/mapper/{PLACEHOLDERS['WWID'].findall(output)[0]}"
         return output
 
-    async def _run_at_node(self, node: Node, text: str) -> str:
+    async def _run_at_array(self, site: int, text: str) -> str:
+        node = self.nodes[site]
         if text == "pairvol config check":  # the first command after the page's step "Install the new version"
             await _install_from(node, _SOURCE, RELEASE)
+        if text == "systemctl restart pairvol":
+            return await node.run(text)
+        return await super()._run_at_array(site, text)
 
+    async def _run_at_node(self, node: Node, text: str) -> str:
         host_add = re.match(r"\((pairvol host add .*) --script", text)
         if host_add is None:
             return await super()._run_at_node(node, text)
@@ -77,9 +82,10 @@ async def _install_from(node: Node, source: str, release: str) -> None:
     assert f"pairvol {release}" in await node.run("pairvol --version")
 
 
-async def upgrade_each_machine(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+async def upgrade_each_site(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
     for node in (standby, owner):
-        await cluster.follow("Upgrade each machine", as_node1=node)
+        await cluster.until_whole()
+        await cluster.follow("Upgrade each site", as_node1=node)
 
 
 async def switch_to_the_new_settings(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
