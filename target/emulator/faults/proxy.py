@@ -98,8 +98,8 @@ class LinkProxy:
 
     async def close(self) -> None:
         if self._server is not None:
+            # Not wait_closed(): from Python 3.12 on, it waits for every connection, also for one that is stalled.
             self._server.close()
-            await self._server.wait_closed()
         await self._relays.stop()
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

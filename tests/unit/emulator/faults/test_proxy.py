@@ -125,3 +125,15 @@ async def test_unreachable_server_drops_the_client() -> None:
     assert await dropped(reader)
     writer.close()
     await proxy.close()
+
+
+async def test_close_drops_a_stalled_connection(proxy: LinkProxy) -> None:
+    reader, writer = await asyncio.open_connection(*proxy.address)
+    await round_trip(reader, writer, b"x")
+    proxy.cut(CutMode.SILENT)
+
+    async with asyncio.timeout(SOON):
+        await proxy.close()
+
+    assert await dropped(reader)
+    writer.close()
