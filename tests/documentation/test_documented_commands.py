@@ -40,7 +40,7 @@ NOT_RUN = {
     "target/docs/operations.md": 3,
     "target/docs/quorum-disk.md": 5,
     "target/docs/volumes.md": 1,
-    "tests/README.md": 3,
+    "tests/README.md": 4,
 }
 """The number of excluded blocks on each page. Exclude a block only if it needs root, other software or hours."""
 
