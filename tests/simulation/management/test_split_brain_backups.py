@@ -155,7 +155,7 @@ def test_unanswered_query_is_repeated_before_the_next_point(
 
 async def resolve_over_an_untrusted_link(world: World) -> None:
     await diverge(world, "berlin")
-    with patch("target.backup.service.require_trusted_link", side_effect=UserError("the link has no TLS", "")):
+    with patch("target.backup.service.require_trusted_link", side_effect=UserError("the link has no TLS")):
         await world.must("pair resync log --from berlin --force --wait")
         await expect_newer(world, ["berlin"])
 
