@@ -57,12 +57,14 @@ class QuorumSites:
         assert result.status == 0, result.error
         return result.output
 
-    async def add_host(self, name: str, site: str, options: str = "--volume quorum") -> QuorumHost:
+    async def add_host(
+        self, name: str, site: str, options: str = "--volume quorum", shim_options: str = ""
+    ) -> QuorumHost:
         """Add a host near ``site``, and start its shim on a free port."""
         iqn = f"iqn.2026-11.org.example:{name}"
         added = json.loads(await self.run(f"host add {iqn} --near {site} {options} --json", site))
         token = added["shim"]["token"]
-        shim = Shim(self.sites.directory, token, "--listen", "127.0.0.1:0", name=f"shim-{name}")
+        shim = Shim(self.sites.directory, token, "--listen", "127.0.0.1:0", *shim_options.split(), name=f"shim-{name}")
         self._cleanup.push_async_callback(shim.stop)
         await shim.start()
         chap = ChapCredentials(added["chap"]["user"], Secret(added["chap"]["secret"].encode()))

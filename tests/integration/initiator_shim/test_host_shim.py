@@ -70,6 +70,22 @@ async def test_shim_logs_a_repeated_refusal_once_and_names_the_site_of_the_owner
     assert "at berlin was the owner" in rival.shim.log
 
 
+async def test_trace_of_a_standalone_shim_has_each_step_of_a_reserve(lab: QuorumSites) -> None:
+    node = await lab.add_host("node2", "paris", shim_options="--trace cdb")
+    session = await node.log_in()
+    assert await send(session, RESERVE_6) == GOOD
+    await node.shim.stop()
+
+    lines = (line for line in node.shim.log.splitlines() if "shim at paris: " in line)
+    for pattern in (
+        "node2 LUN 0 RESERVE: granted by the array, and held for arbitration",
+        r"REPORT STATUS \[c0 .*: GOOD: S-VOL",
+        r"SWAP RESYNC \[c1 .*: GOOD",
+        "node2 LUN 0 RESERVE: GOOD to the host",
+    ):
+        assert any(re.search(pattern, line) for line in lines), (pattern, node.shim.log)
+
+
 async def test_host_reserves_the_quorum_disk_only_through_its_shim(lab: QuorumSites) -> None:
     await lab.run("volume add data 8M --active-passive")
     node1 = await lab.add_host("node1", "berlin", "--volume quorum data")
