@@ -107,9 +107,9 @@ def _check_unfinished(view: VolumeView) -> Iterator[Finding]:
                 Fix.of(f"To make it {Mode.ACTIVE_ACTIVE}", advise("volume set", name, active_active=True)),
                 Fix.of(f"To make it {Mode.ACTIVE_PASSIVE}", advise("volume set", name, active_passive=True)),
             ]
-            if view.status is None:  # a hidden replica remains if the other site has abandoned the new pair
-                condition = f"If the other site keeps it as a local volume, run at {view.site}"
-                fixes.append(Fix.of(condition, advise("volume remove", name)))
+            if view.status is None:  # the new pair may never come, if the other site is lost or has abandoned it
+                condition = f"To serve the old replica at {view.site} as a local volume, run there"
+                fixes.append(Fix.of(condition, advise("volume set", name, local=True)))
         yield view.report(
             Kind.NOT_CREATED, format_command("hidden from hosts: pairvol volume {} has not finished", verb), "", *fixes
         )

@@ -20,7 +20,7 @@ from target.catalog.catalog import Reconfiguration, Removal
 from target.catalog.groups import Group
 from target.catalog.settings import Mode, VolumeSettings
 from target.catalog.tuning import list_options
-from target.configuration.volumes import check_name
+from target.configuration.volumes import Pending, check_name
 from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
 from target.management.commands.snapshots import list_space_needs
 from target.management.commands.volume import add
@@ -122,7 +122,9 @@ async def _change_volume(
     if request.tuning and will_be_local and name in change.catalog.volumes:
         raise UserError(f"volume {name} cannot become local and change its tuning at once", fix="run two commands")
 
-    if will_be_local and not volume.is_paired and _find_reconfiguration(change, name):
+    # If the peer has abandoned the new pair, the old replica is still hidden, because it lacks the peer's writes.
+    awaits_new_pair = _find_reconfiguration(change, name) is not None or volume.pending is Pending.REPLACE
+    if will_be_local and not volume.is_paired and awaits_new_pair:
         await _abandon_reconfiguration(change, name)
     elif will_be_local and volume.has_pair:
         await _stop_replicating(change, sites, name, settings)
@@ -352,17 +354,17 @@ async def _abandon_reconfiguration(change: CatalogChange, name: str) -> None:
     """Serve the volume as a local one, although an interrupted command has ordered a new pair for it."""
     context = change.context
     serial = context.array.config.serial
-    order = _find_reconfiguration(change, name)
-    assert order is not None
+    order = _find_reconfiguration(change, name)  # None if the peer has withdrawn it
 
     losses = [Loss(LossKind.REDUNDANCY, name, f"volume {name} is not replicated again, and each site keeps its own")]
-    if order.hidden_at == serial:
+    if order is None or order.hidden_at == serial:
         text = f"volume {name} at {context.site} has a new WWID, and lacks all writes since its pair was deleted"
         losses.append(Loss(LossKind.DATA, name, text))
     await context.present(Plan((f"make volume {name} a local volume at {context.site}",), tuple(losses)))
 
-    entry = replace(change.catalog.volumes[name], removal=Removal(order.kept_at, dead_hosts=order.dead_hosts))
-    await change.commit(lambda catalog: catalog.with_volume(name, entry), name_volume(name))
+    if order is not None:
+        entry = replace(change.catalog.volumes[name], removal=Removal(order.kept_at, dead_hosts=order.dead_hosts))
+        await change.commit(lambda catalog: catalog.with_volume(name, entry), name_volume(name))
     await open_volume(context, name).set_pending(None)
 
 
