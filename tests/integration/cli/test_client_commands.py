@@ -47,6 +47,14 @@ async def watching(port: int, *arguments: str) -> AsyncIterator[AsyncIterator[st
     assert process.returncode == 130
 
 
+async def test_dry_run_of_a_creation_names_the_volume_that_it_overwrites(tmp_path: Path) -> None:
+    async with HandWrittenSites(tmp_path, [PairSpec("data0")]) as arrays:
+        create = "cci", "paircreate", "data0", "--dry-run"
+
+        assert "unless the volume there has data or hosts" in await changed(arrays.a.port, *create)
+        assert "data0 at array 30096 is overwritten" in await changed(arrays.a.port, *create, "--overwrite")
+
+
 async def test_create_split_swap_and_delete_a_pair(tmp_path: Path) -> None:
     async with HandWrittenSites(tmp_path, [PairSpec("data0"), PairSpec("data1")]) as arrays:
         a = arrays.a.port

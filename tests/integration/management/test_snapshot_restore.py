@@ -492,6 +492,31 @@ def test_restore_that_is_stuck_on_a_full_disk_is_aborted_in_favour_of_the_peer(
     assert read_file(tmp_path, "a") == b"aa"
 
 
+def test_abort_repeats_its_resync_if_the_pair_is_busy(
+    active_active_pair: ActiveActivePair, pause: Pause, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a = active_active_pair.a
+    take_snapshot(a)
+    pause.error = SpaceExhausted("disk full")
+    pause.is_held = False
+    with pytest.raises(UserError, match="the volumes stay not ready"):
+        restore(a)
+
+    control = a.pairs[0]
+    execute = control.request
+    refusals = [PairRefused(Refusal.BUSY)]
+
+    async def refuse_once(request: PairRequest) -> object:
+        if refusals:
+            raise refusals.pop()
+        return await execute(request)
+
+    monkeypatch.setattr(control, "request", refuse_once)
+    a.thread.run(a.array.restores.abort(1))
+
+    assert not refusals and active_active_pair.b.status().role is PairRole.P_VOL
+
+
 @pytest.mark.parametrize("change", ["write", "restore"])
 def test_abort_in_favour_of_a_stale_peer_gives_a_new_wwid(
     array_pair: ArrayPair, pause: Pause, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: str

@@ -290,6 +290,21 @@ async def fenced_replica_takes_over_and_the_returning_peer_does_not_undo_that(wo
 
 
 @scenario
+async def restore_of_one_volume_names_the_others_that_its_takeover_includes(world: World) -> None:
+    await world.must("volume add wal 1M --active-active --group db")
+    await back_up(world, "db", "db", "wal")
+    world.set_connected("berlin", "paris", is_connected=False)
+    await asyncio.sleep(SETTLE_SECONDS)
+    await kill(world, "berlin")
+
+    restore = "backup restore wal latest"
+    assert "any writes to db that only berlin has are missing" in (await world.pairvol(restore, "paris")).error
+    await world.must(f"{restore} --force", "paris")
+
+    assert await has_data(world, "wal", GOOD_DATA, "paris") and await has_data(world, "db", BAD_DATA, "paris")
+
+
+@scenario
 async def force_does_not_take_over_from_a_peer_that_may_be_running(world: World) -> None:
     await back_up(world, "log")
     world.set_connected("berlin", "paris", is_connected=False)

@@ -98,3 +98,26 @@ def test_resync_that_waits_for_room_is_reported_with_the_command_that_confirms_i
     (fix,) = finding.fixes
     assert "no room for a resync image" in finding.text
     assert fix.command == "pairvol pair resync quorum0 --from berlin"
+
+
+@pytest.mark.parametrize(
+    ("state", "is_link_up", "commands"),
+    [
+        (ImageState.RESTORE_FAILED, False, ["pairvol pair takeover qgrp"]),
+        (ImageState.RESTORE_FAILED, True, ["pairvol pair resync qgrp --from paris --incomplete"]),
+        (ImageState.LOST, False, []),
+        (ImageState.LOST, True, ["pairvol pair resync qgrp --from paris --incomplete"]),
+    ],
+)
+def test_failed_restore_of_a_resync_image_is_repeated_only_if_the_image_is_intact(
+    state: ImageState, is_link_up: bool, commands: list[str]
+) -> None:
+    site = replace(BERLIN, volumes=(VolumeFacts("db", 0, GIB, "db"),))
+    flags = StatusFlag.LINK_UP if is_link_up else StatusFlag(0)
+    status = replace(P_VOL, state=PairState.PSUE, flags=flags, image=ImageStatus(state, problem="I/O error"))
+
+    findings = evaluate_health(site, None, {"db": status}, 0.0).findings
+
+    (finding,) = [each for each in findings if each.kind is Kind.IMAGE_RESTORE_FAILED]
+    assert finding.detail == "I/O error"
+    assert [fix.command for fix in finding.fixes] == commands

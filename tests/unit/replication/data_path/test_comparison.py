@@ -338,3 +338,16 @@ async def test_interrupted_initial_copy_continues_without_comparison() -> None:
 async def test_malformed_digest_request_fails(pair: CrashedPair, offset: int, mask: bytes) -> None:
     request: Frame = pair.a.replica.make_frame(FrameType.DIGEST, offset, payload=mask)
     assert (await pair.a.replica.link.request(request)).flags == Answer.MEDIUM_FAILURE
+
+
+async def test_cancelled_wait_for_a_store_change_leaves_the_pair_unlocked(pair: CrashedPair) -> None:
+    control = pair.target.control
+    lock = control.replica.change_lock
+
+    async with lock:
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0), locked_for_store_change(control, force=True):
+                pytest.fail("the store was changed during another change of the pair")
+
+    async with locked_for_store_change(control, force=True):
+        assert lock.locked()

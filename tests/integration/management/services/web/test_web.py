@@ -74,6 +74,19 @@ async def test_status_and_metrics_are_served_read_only(tmp_path: Path, require_t
         await session.logout()
 
 
+async def test_status_includes_that_of_the_other_web_ui(tmp_path: Path) -> None:
+    for name in ("a", "b"):
+        (tmp_path / name).mkdir()
+
+    async with array_with_web_ui(tmp_path / "b") as (_, other):
+        config = configure(tmp_path / "a", f'other = "{other}"')
+        async with array_with_web_ui(tmp_path / "a", *config) as (_, url):
+            report = json.loads((await get(f"{url}status.json"))[1])
+            other_report = json.loads((await get(f"{other}status.json"))[1])
+
+    assert report["other"]["array"]["serial"] == other_report["array"]["serial"] != report["array"]["serial"]
+
+
 @pytest.mark.slow
 async def test_idle_http_clients_are_evicted(tmp_path: Path) -> None:
     control = f"127.0.0.1:{free_port()}"
