@@ -83,6 +83,19 @@ async def replicate_after_all(world: World) -> None:
     assert await has_data(world, "log", NEW_DATA, "paris")
 
 
+async def abandon_after_the_new_pair_is_ordered(world: World) -> None:
+    await fill(world, "log", GOOD_DATA)
+    with patch.object(Reconciler, "_create_pair", return_value=True):
+        await world.pairvol("volume set log --active-active --force")
+        world.set_connected("berlin", "paris", is_connected=False)
+        await asyncio.sleep(SETTLE_SECONDS)
+
+    # The new pair would overwrite whatever hosts write to the old replica.
+    await world.pairvol("volume set log --local --force", "paris")
+    volume = world.sites["paris"].array.volumes["log"]
+    assert volume.config.pending is not None or volume.control is None
+
+
 @pytest.mark.parametrize("scenario", [abandon_at_both_sites, abandon_without_the_primary])
 def test_old_replica_is_served_again_after_a_confirmation(
     simulate: Callable[[Scenario], None], scenario: Scenario
@@ -96,3 +109,7 @@ def test_new_pair_can_still_be_created_with_the_later_writes(simulate: Callable[
 
 def test_advice_changes_nothing_once_the_new_pair_exists(simulate: Callable[[Scenario], None]) -> None:
     simulate(follow_outdated_advice)
+
+
+def test_old_replica_is_not_served_as_a_part_of_the_ordered_pair(simulate: Callable[[Scenario], None]) -> None:
+    simulate(abandon_after_the_new_pair_is_ordered)

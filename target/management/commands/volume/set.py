@@ -123,8 +123,9 @@ async def _change_volume(
         raise UserError(f"volume {name} cannot become local and change its tuning at once", fix="run two commands")
 
     # If the peer has abandoned the new pair, the old replica is still hidden, because it lacks the peer's writes.
-    awaits_new_pair = _find_reconfiguration(change, name) is not None or volume.pending is Pending.REPLACE
-    if will_be_local and not volume.is_paired and awaits_new_pair:
+    # While the catalog has the volume, that pair may still be created, and would overwrite the writes of hosts.
+    is_left_hidden = volume.pending is Pending.REPLACE and name not in change.catalog.volumes
+    if will_be_local and not volume.is_paired and (is_left_hidden or _find_reconfiguration(change, name)):
         await _abandon_reconfiguration(change, name)
     elif will_be_local and volume.has_pair:
         await _stop_replicating(change, sites, name, settings)
