@@ -100,9 +100,12 @@ async def owner(require_root: None, tmp_path_factory: pytest.TempPathFactory) ->
 
         host = await sites.boot_host(1, "node1", files)
         await host.start(NODE)
+        # The shim runs already, so the script must not start one.
+        setup = setup.replace("set_up_host </dev/null", "pairvol() { cat >/dev/null; }; set_up_host </dev/null")
+        status, output = await host.run_setup(setup.replace("127.0.0.1:3261", SHIM))
+        assert status == 0, output
+
         node = Owner(sites, host, wwids)
-        ignore_shim_command = "pairvol() { cat >/dev/null; }\n"
-        await node.run(ignore_shim_command + setup.replace("127.0.0.1:3261", SHIM))
         await node.start()
         yield node
     finally:
