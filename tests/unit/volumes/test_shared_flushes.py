@@ -51,8 +51,9 @@ class GatedDisk:
 
     def _sync(self, descriptor: int) -> None:
         self.syncs.append(sync := Sync())
+        is_gated = not self._is_open.is_set()  # before the test can fail this call and then open the disk
         self._loop.call_soon_threadsafe(self._started.put_nowait, sync)
-        if not self._is_open.is_set() and (code := sync.errno.get()):
+        if is_gated and (code := sync.errno.get()):
             raise OSError(code, os.strerror(code))
 
     def _write_durably(self, descriptor: int, data: bytes, offset: int) -> int:
