@@ -24,7 +24,7 @@ from target.configuration.volumes import Pending
 from target.testing.harness.processes import ChildProcess
 from target.testing.harness.waiting import wait_until
 from tests.support.hand_written_sites import write_cdb
-from tests.support.health_waits import has_finding, is_healthy, wait_for_health
+from tests.support.health_waits import has_finding, has_text, is_healthy, wait_for_health
 from tests.support.site_records import store_pending
 
 pytestmark = pytest.mark.slow
@@ -88,6 +88,7 @@ async def test_site_that_is_restored_from_a_backup_catches_up_with_all_commands(
     await berlin.manage("host add", name=HOST, groups=["shop"])
     await write(berlin, lun)
     await paris.kill()
+    await berlin.manage("pair wait", name="shop", state="suspended", timeout=TIMEOUT_SECONDS)
     shutil.rmtree(paris.state)
     backup.rename(paris.state)
     await paris.start()
@@ -98,7 +99,8 @@ async def test_site_that_is_restored_from_a_backup_catches_up_with_all_commands(
 
     await wait_until(has_caught_up, within=TIMEOUT_SECONDS)
     assert await list_hosts(paris) == {HOST: ["db", "logs"]} and (paris.state / "old.img").exists()
-    await berlin.cli("pair", "resync", "shop", "--from", "berlin", "--force", "--wait")
+    await wait_for_health(berlin, has_text("To keep the data of berlin"))  # not "Once paris is connected"
+    await berlin.manage("pair resync", name="shop", source="berlin", force=True, wait=True)
     await wait_for_health(berlin, is_healthy)
     for name in ("db.img", "logs.img"):
         assert (paris.state / name).read_bytes() == (berlin.state / name).read_bytes()

@@ -36,6 +36,7 @@ from target.state.site_files import SiteFiles
 from target.testing.harness.waiting import wait_until
 from tests.support.credentials import can_read, list_credentials
 from tests.support.hand_written_sites import HandWrittenSites, sense_of, write_cdb
+from tests.support.health_waits import has_text, wait_for_health
 from tests.support.management import manage
 from tests.support.pair_reservations import REGISTER, RESERVE, WRITE_EXCLUSIVE_REGISTRANTS_ONLY
 from tests.support.scsi_codecs import decode_full_status
@@ -413,7 +414,8 @@ async def test_host_from_before_a_restore_is_stale_at_a_site_that_has_forgotten_
     await paris.start()
     await sites.linked()
     if has_backup:
-        await berlin.cli("pair", "resync", "shop", "--from", "berlin", "--force", "--wait")
+        await wait_for_health(berlin, has_text("To keep the data of berlin"))  # not "Once paris is connected"
+        await berlin.manage("pair resync", name="shop", source="berlin", force=True, wait=True)
     await until_protected(berlin, paris)
     with closing(await log_in(paris, berlin)) as session:
         assert sense_of(await execute(session, write_cdb(0, 1), b"y" * 512)) == (5, 0x2500)
