@@ -88,7 +88,9 @@ async def test_site_that_is_restored_from_a_backup_catches_up_with_all_commands(
     await berlin.manage("host add", name=HOST, groups=["shop"])
     await write(berlin, lun)
     await paris.kill()
-    await berlin.manage("pair wait", name="shop", state="suspended", timeout=TIMEOUT_SECONDS)
+    # A resync can end without a copy if the restored site returns before the tiebreak is decided.
+    suspended = await berlin.manage("pair wait", name="shop", state="suspended", timeout=TIMEOUT_SECONDS)
+    assert not suspended["problem"]
     shutil.rmtree(paris.state)
     backup.rename(paris.state)
     await paris.start()
@@ -100,7 +102,8 @@ async def test_site_that_is_restored_from_a_backup_catches_up_with_all_commands(
     await wait_until(has_caught_up, within=TIMEOUT_SECONDS)
     assert await list_hosts(paris) == {HOST: ["db", "logs"]} and (paris.state / "old.img").exists()
     await wait_for_health(berlin, has_text("To keep the data of berlin"))  # not "Once paris is connected"
-    await berlin.manage("pair resync", name="shop", source="berlin", force=True, wait=True)
+    resync = await berlin.cli("pair", "resync", "shop", "--from", "berlin", "--force", "--wait")
+    assert resync.status == 0, resync.error
     await wait_for_health(berlin, is_healthy)
     for name in ("db.img", "logs.img"):
         assert (paris.state / name).read_bytes() == (berlin.state / name).read_bytes()

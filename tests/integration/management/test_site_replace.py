@@ -415,7 +415,8 @@ async def test_host_from_before_a_restore_is_stale_at_a_site_that_has_forgotten_
     await sites.linked()
     if has_backup:
         await wait_for_health(berlin, has_text("To keep the data of berlin"))  # not "Once paris is connected"
-        await berlin.manage("pair resync", name="shop", source="berlin", force=True, wait=True)
+        resync = await berlin.cli("pair", "resync", "shop", "--from", "berlin", "--force", "--wait")
+        assert resync.status == 0, resync.error
     await until_protected(berlin, paris)
     with closing(await log_in(paris, berlin)) as session:
         assert sense_of(await execute(session, write_cdb(0, 1), b"y" * 512)) == (5, 0x2500)
