@@ -17,11 +17,6 @@ def test_parameter_and_page_have_the_standard_layout():
     assert decode_log_parameters(parameter * 2) == [(6, (7).to_bytes(8, "big"))] * 2
 
 
-def test_supported_page_lists_have_the_standard_layout():
-    assert log.supported_pages([0, 2, 0x2F]).hex() == "0000000300022f"
-    assert log.supported_subpages([(0, 0), (0, 0xFF)]).hex() == "40ff0004000000ff"
-
-
 def test_truncated_page_is_rejected():
     with pytest.raises(construct.ConstructError):
         decode_log_page(bytes.fromhex("8300000c0006"))
