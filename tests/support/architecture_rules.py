@@ -227,6 +227,21 @@ def no_imports_of_tests(source: SourceFile) -> Iterator[Violation]:
         )
 
 
+_COMMAND_KIT = ("pairvol", "initiator_shim.device", "initiator_shim.disk_commands", "storage_model.command_builder")
+"""The modules with which users build commands and decode replies."""
+
+
+def conformance_tests_do_not_use_the_kit(source: SourceFile) -> Iterator[Violation]:
+    """Check that no conformance test imports ``_COMMAND_KIT``, which shares its layouts with the array."""
+    for imported in source.imports if source.path.startswith("tests/conformance/") else ():
+        if any(_is_within(name, module) for name in imported.candidates for module in _COMMAND_KIT):
+            yield source.violation(
+                imported.line,
+                f"a conformance test must not import {imported.candidates[-1]}, because a wrong layout would be wrong "
+                "on both sides. Write the bytes from the standard, and send them with tests.conformance.scsi.bench.",
+            )
+
+
 def storage_model_is_self_contained(source: SourceFile) -> Iterator[Violation]:
     """Check that ``storage_model`` is pure and uses only the standard library, construct, crc32c and msgspec.
 
@@ -638,4 +653,9 @@ PACKAGE_RULES: tuple[Rule, ...] = (
     has_module_docstring,
     kind_is_spelled_right,
 )
-EVERYWHERE_RULES: tuple[Rule, ...] = (functions_fit_one_screen, no_generic_names, no_imports_of_tests)
+EVERYWHERE_RULES: tuple[Rule, ...] = (
+    functions_fit_one_screen,
+    no_generic_names,
+    no_imports_of_tests,
+    conformance_tests_do_not_use_the_kit,
+)

@@ -372,6 +372,21 @@ def test_shared_code_is_imported_only_from_support_and_harness(path: str, statem
 
 
 @pytest.mark.parametrize(
+    ("path", "statement", "is_allowed"),
+    [
+        ("tests/conformance/scsi/test_a.py", "from pairvol.testing import Device", False),
+        ("tests/conformance/scsi/test_a.py", "from initiator_shim import device", False),
+        ("tests/conformance/scsi/bench.py", "import initiator_shim.disk_commands", False),
+        ("tests/conformance/iscsi/test_a.py", "from storage_model.command_builder import build", False),
+        ("tests/conformance/scsi/test_a.py", "from target.testing.harness.waiting import wait_until", True),
+        ("tests/examples/test_a.py", "from pairvol.testing import Device", True),
+    ],
+)
+def test_only_conformance_tests_may_not_import_the_kit(path: str, statement: str, is_allowed: bool) -> None:
+    assert (not list(rules.conformance_tests_do_not_use_the_kit(SourceFile(path, statement)))) is is_allowed
+
+
+@pytest.mark.parametrize(
     ("code", "is_allowed"),
     [
         ("async def f(path): return path.is_file()", False),
