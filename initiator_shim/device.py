@@ -1,45 +1,65 @@
-"""A blocking initiator for scripts and tests, which sends raw CDBs or pyscsi commands to any iSCSI target. [IO]
+"""A blocking initiator for scripts and tests, which sends SCSI commands to any iSCSI target. [IO]
 
     with Device("iscsi://127.0.0.1:3260/iqn.2026-11.org.pairvol:site-a/0") as device:
-        print(device.send("12 00 00 00 24 00", read=36).data)
-        print(SCSI(device, 512).inquiry().result)
+        print(device.inquiry().vendor)
+        print(device.send("RESERVE(6)").status)
+        print(SCSI(device, 512).readcapacity10().result)
 
 Users import it from ``pairvol.testing``. Unlike pyscsi's ISCSIDevice, it returns sense data to the caller.
 """
 
+import asyncio
+import re
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Self, TypeAlias
 
 from pyscsi.pyscsi import scsi_enum_command
+from pyscsi.pyscsi.scsi_command import SCSICommand
 from pyscsi.pyscsi.scsi_sense import SCSICheckCondition
 
+from initiator_shim.command_journal import JournaledSession
 from initiator_shim.config import parse_unit_url
+from initiator_shim.disk_commands import DiskCommands
 from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.logical_units import read_relative_target_port
-from initiator_shim.initiator.session_errors import CommandRejected, SessionLost
+from initiator_shim.initiator.session_errors import CommandRejected, MalformedReply, SessionLost
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import DEFAULT_INITIATOR_NAME, IscsiSession
+from initiator_shim.named_commands import ScsiRequest, build_command
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.options.secret import make_secret
 from storage_model.pair.states import REFUSALS_BY_SENSE, Refusal
 from storage_model.process.loop_thread import LoopThread
 from storage_model.protocol.pair_cdb import PAIR_CONTROL_OUT
+from storage_model.requests import identify_command
 from storage_model.standards.iscsi_pdu import Pdu
 from storage_model.standards.iscsi_stream import encode_pdu
 from storage_model.standards.scsi_cdb import cdb_length
-from storage_model.standards.scsi_sense import FIXED_CURRENT, FIXED_LENGTH, Sense, SenseData, decode_sense, encode_sense
+from storage_model.standards.scsi_sense import (
+    FIXED_CURRENT,
+    FIXED_LENGTH,
+    Sense,
+    SenseData,
+    SenseFields,
+    decode_sense,
+    encode_sense,
+)
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
 from storage_model.volume import Buffer
 
 Rewrite: TypeAlias = Callable[[Pdu], Pdu | list[Pdu] | bytes]
+AnyCommand: TypeAlias = str | Buffer | SCSICommand
+Field: TypeAlias = int | ITNexus | Sequence[ITNexus]
 
 _TEST_UNIT_READY = bytes(6)
+_HEXADECIMAL = re.compile(r"[0-9A-Fa-f\s]*")
 _MAX_CDB_BYTES = 16
 _MAX_TRANSFER_BYTES = 0xFFFFFFFF
 
@@ -82,44 +102,52 @@ class ReservationConflict(ScsiStatusError):
         super().__init__(ScsiStatus.RESERVATION_CONFLICT)
 
 
+class SenseBytes(SenseFields, bytearray):  # type: ignore[misc]  # unlike a bytearray, it is hashable
+    """The sense data of an exception. It compares like that of a reply, but pyscsi scripts expect bytes."""
+
+    def __init__(self, raw: bytes) -> None:
+        super().__init__(raw)
+        self._set_fields(raw, decode_sense(_convert_to_fixed_format(raw)))
+
+    def __reduce_ex__(self, protocol: object) -> tuple[type[Self], tuple[bytes]]:
+        return type(self), (self.raw,)
+
+
 class CheckCondition(SCSICheckCondition):
-    """pyscsi's exception for CHECK CONDITION, with the raw sense data in ``sense``."""
+    """pyscsi's exception for CHECK CONDITION. Compare its ``sense`` like that of a :class:`Reply`."""
 
     def __init__(self, sense: bytes) -> None:
         super().__init__(bytearray(_convert_to_fixed_format(sense)))
-        self.sense = bytearray(sense)
+        self.sense = SenseBytes(sense)
 
     @property
     def refusal(self) -> Refusal | None:
         """The reason for which a pairvol array has refused a pair command, or None for any other sense code."""
-        sense = decode_sense(_convert_to_fixed_format(bytes(self.sense)))
-        return REFUSALS_BY_SENSE.get((sense.sense_key, sense.asc_ascq))
+        return REFUSALS_BY_SENSE.get((self.sense.key, self.sense.asc << 8 | self.sense.ascq))
 
     def __str__(self) -> str:
         try:
             return str(super().__str__())  # existing scripts match pyscsi's wording
         except KeyError:  # its tables lack many codes, even 00/00
-            return f"Check Condition: {self._describe()}"
+            return f"Check Condition: {self.sense.description}"
 
     def __repr__(self) -> str:
-        return f"<CheckCondition {self._describe()}>"
-
-    def _describe(self) -> str:
-        return Sense(_convert_to_fixed_format(bytes(self.sense))).description
+        return f"<CheckCondition {self.sense.description}>"
 
 
-class Device:
+class Device(DiskCommands):
     """One session to the logical unit at ``url``, which is ``iscsi://[USER%SECRET@]HOST[:PORT]/TARGET/LUN``.
 
-    :meth:`send` takes a raw CDB, and pyscsi accepts the object as its device. The constructor logs in, and raises
-    UserError or SessionError.
+    :meth:`send` takes any command and returns its reply. The methods for single commands raise an exception unless the
+    status is GOOD. pyscsi accepts the object as its device. The constructor logs in, and raises UserError or
+    SessionError.
 
     - ``chap``: ``(user, secret)``, or ``(user, secret, target user, target secret)`` for mutual CHAP.
     - ``isid``: the 6 bytes that identify the I_T nexus together with ``initiator_name``. By default they are random.
     - ``timeout``: the time limit in seconds for the login and for each command.
     - ``digests``: whether to require header and data digests.
     - ``clear_unit_attention``: whether to clear the unit attentions after each login with TEST UNIT READY, as libiscsi
-      does. A function that receives the device can clear them instead.
+      does. The first login then also reads the block size. A function that receives the device can do that instead.
     - ``retry_unit_attention``: whether to repeat a command that gets a unit attention, as an operating system does.
     - ``rewrite``: a function that receives each outgoing PDU, and returns a PDU, a list of PDUs, or the bytes to send.
     """
@@ -150,6 +178,7 @@ class Device:
         self.isid = isid or b"\x80" + secrets.token_bytes(5)  # RFC 7143 §11.12.5: type 10b, "random"
         self.opcodes: Any = scsi_enum_command.spc  # pyscsi sets this and the device type after its INQUIRY
         self.devicetype: int | None = None
+        self._portal = unit.address
         self._lun = unit.lun
         self._timeout = timeout
         self._clear_unit_attention = clear_unit_attention
@@ -191,12 +220,16 @@ class Device:
             loop.stop()
             raise
         self._loop = loop
+        self._journaled = JournaledSession(self._session, self._portal, self.initiator_name)
 
         try:
             if callable(self._clear_unit_attention):
                 self._clear_unit_attention(self)
             elif self._clear_unit_attention:
-                loop.run(execute_with_ua_retry(self._session, self._lun, _TEST_UNIT_READY, b"", 0, self._timeout))
+                loop.run(execute_with_ua_retry(self._journaled, self._lun, _TEST_UNIT_READY, b"", 0, self._timeout))
+                # Later, the READ CAPACITY could take a unit attention that the test expects for its own command.
+                with suppress(CheckCondition, ScsiStatusError, MalformedReply):
+                    _ = self.block_size
         except BaseException:
             self.kill()
             raise
@@ -219,17 +252,46 @@ class Device:
         self.close()
         self.open()
 
-    def send(self, cdb: str | Buffer, *, read: int = 0, write: Buffer = b"", timeout: float | None = None) -> Reply:
-        """Send a CDB, given in hexadecimal or as bytes, and return the reply whatever its status.
+    def send(
+        self,
+        cdb: AnyCommand,
+        *,
+        read: int | None = None,
+        write: Buffer = b"",
+        timeout: float | None = None,
+        **fields: Field,
+    ) -> Reply:
+        """Send a command, and return the reply whatever its status.
 
-        ``read`` is the number of bytes to receive, and ``write`` the data to send. After ``timeout`` seconds, the
-        command is aborted with ABORT TASK and CommandTimeout is raised. A lost connection raises SessionLost. An
-        invalid argument raises UserError.
+        ``cdb`` is a name such as ``"READ(10)"``, a pyscsi command, or a CDB in hexadecimal or as bytes. A name takes
+        ``fields`` such as ``lba``, ``blocks`` and ``fua``. ``write`` is the data to send. ``read`` is the number of
+        bytes to receive, which only a raw CDB needs. A pyscsi command also gets the reply in its ``datain``.
+
+        After ``timeout`` seconds, the command is aborted with ABORT TASK and CommandTimeout is raised. A lost
+        connection raises SessionLost. An invalid argument raises UserError.
         """
-        return self.submit(cdb, read=read, write=write, timeout=timeout).result()
+        return self.submit(cdb, read=read, write=write, timeout=timeout, **fields).result()
+
+    async def send_async(
+        self,
+        cdb: AnyCommand,
+        *,
+        read: int | None = None,
+        write: Buffer = b"",
+        timeout: float | None = None,
+        **fields: Field,
+    ) -> Reply:
+        """Send a command like :meth:`send`, from a coroutine. Cancelling the coroutine aborts the command."""
+        return await asyncio.wrap_future(self.submit(cdb, read=read, write=write, timeout=timeout, **fields))
 
     def submit(
-        self, cdb: str | Buffer, *, read: int = 0, write: Buffer = b"", timeout: float | None = None
+        self,
+        cdb: AnyCommand,
+        *,
+        read: int | None = None,
+        write: Buffer = b"",
+        timeout: float | None = None,
+        **fields: Field,
     ) -> Future[Reply]:
         """Start a command like :meth:`send`, without waiting. Cancelling the future aborts the command.
 
@@ -238,10 +300,20 @@ class Device:
         """
         if isinstance(write, str | int):
             raise UserError(f"write= must be the data as bytes, such as bytes(512), not {type(write).__name__}")
-        if not 0 <= read <= _MAX_TRANSFER_BYTES or (read and write):
+        if not 0 <= (read or 0) <= _MAX_TRANSFER_BYTES or (read and write):
             raise UserError("give either read=BYTE_COUNT or write=BYTES; no command transfers data in both directions")
-        seconds = self._timeout if timeout is None else timeout
-        return self._thread.submit(self._send(_parse_cdb(cdb), bytes(write), read, seconds))
+
+        if isinstance(cdb, str) and not _HEXADECIMAL.fullmatch(cdb):
+            request = self._build(cdb, read=read, write=bytes(write), **fields)
+        elif fields:
+            raise UserError(f"{min(fields)}= needs the name of a command, such as 'READ(10)'", fix="omit the field")
+        elif not isinstance(cdb, SCSICommand):
+            request = ScsiRequest(_parse_cdb(cdb), bytes(write), read or 0)
+        elif read or write:
+            raise UserError("a pyscsi command has its own data", fix="omit read= and write=")
+        else:
+            return self._thread.submit(_make_reply(partial(self._execute_pyscsi, cdb, timeout)))
+        return self._thread.submit(_make_reply(partial(self._execute, request, timeout)))
 
     def execute(self, cmd: Any, en_raw_sense: bool = False) -> None:
         """Execute a pyscsi command and fill in its ``datain`` and ``sense``.
@@ -250,23 +322,19 @@ class Device:
         after 2.1 pass ``en_raw_sense`` and then also expect the sense data in ``cmd.raw_sense_data``. Raises
         CommandTimeout after the device's ``timeout``, and SessionLost for a lost connection.
         """
-        data_out = bytes(cmd.dataout or b"")  # dataout is None for WRITE SAME with NDOB
-        outcome = self._thread.run(self._execute(bytes(cmd.cdb), data_out, len(cmd.datain), self._timeout))
-
-        cmd.datain[: len(outcome.data_in)] = outcome.data_in
-        cmd.sense = bytearray(outcome.sense)
+        outcome = self._thread.run(self._execute_pyscsi(cmd))
         if en_raw_sense:
             cmd.raw_sense_data = bytearray(outcome.sense)
+        _check_status(bytes(cmd.cdb), outcome)
 
-        if outcome.status == ScsiStatus.CHECK_CONDITION:
-            error = CheckCondition(outcome.sense)
-            if cmd.cdb[0] == PAIR_CONTROL_OUT and error.refusal is not None:
-                error.add_note(f"The array has refused the pair command: {error.refusal.text}.")
-            raise error
-        if outcome.status == ScsiStatus.RESERVATION_CONFLICT:
-            raise ReservationConflict
-        if outcome.status != ScsiStatus.GOOD:
-            raise ScsiStatusError(outcome.status)
+    def _run(self, name: str, **arguments: Any) -> bytes:
+        request = self._build(name, **arguments)
+        outcome = self._thread.run(self._execute(request))
+        _check_status(request.cdb, outcome)
+        return bytes(outcome.data_in)
+
+    def _build(self, name: str, **arguments: Any) -> ScsiRequest:
+        return build_command(name, lambda: self.block_size, **arguments)
 
     def task_management(self, function: TaskFunction) -> TaskFunctionResponse:
         """Send a task management function, and return its response.
@@ -276,8 +344,7 @@ class Device:
         if function not in list(TaskFunction):
             names = ", ".join(each.name for each in TaskFunction)
             raise UserError(f"task management function {function!r} must be a member of TaskFunction: {names}")
-        response = self._thread.run(self._session.task_management(function, self._lun, timeout=self._timeout))
-        return TaskFunctionResponse(response)
+        return self._thread.run(self._journaled.task_management(function, self._lun, self._timeout))
 
     def reset(self) -> None:
         """Send LOGICAL UNIT RESET. Raises SessionError unless the target completes it."""
@@ -286,8 +353,8 @@ class Device:
             raise CommandRejected(f"LOGICAL UNIT RESET failed: {response.name.replace('_', ' ')}")
 
     def read_nexus(self) -> ITNexus:
-        """Return this session's I_T nexus, for the ``claim`` of a pair command. Sends INQUIRY. Raises SessionError."""
-        port = self._thread.run(read_relative_target_port(self._session, self._lun))
+        """Return this session's I_T nexus, for REGISTER AND MOVE or a claim. Sends INQUIRY. Raises SessionError."""
+        port = self._thread.run(read_relative_target_port(self._journaled, self._lun))
         return ITNexus(self.initiator_name, self.isid, port or 1)
 
     def ping(self, timeout: float | None = None) -> None:
@@ -303,15 +370,42 @@ class Device:
             raise SessionLost("the device is closed")
         return self._loop
 
-    async def _send(self, cdb: bytes, data_out: bytes, data_in_length: int, timeout: float) -> Reply:
-        outcome = await self._execute(cdb, data_out, data_in_length, timeout)
-        sense = Sense(outcome.sense) if outcome.sense else None
-        return Reply(ScsiStatus(outcome.status), sense, bytes(outcome.data_in), outcome.residual)
-
-    async def _execute(self, cdb: bytes, data_out: bytes, data_in_length: int, timeout: float) -> ScsiOutcome:
+    async def _execute(self, request: ScsiRequest, timeout: float | None = None) -> ScsiOutcome:
+        seconds = self._timeout if timeout is None else timeout
         if self._retries_unit_attention:
-            return await execute_with_ua_retry(self._session, self._lun, cdb, data_out, data_in_length, timeout)
-        return await self._session.execute(self._lun, cdb, data_out, data_in_length, timeout)
+            return await execute_with_ua_retry(self._journaled, self._lun, *request, seconds)
+        return await self._journaled.execute(self._lun, *request, seconds)
+
+    async def _execute_pyscsi(self, command: Any, timeout: float | None = None) -> ScsiOutcome:
+        """Execute a pyscsi command, and fill in its ``datain`` and ``sense``."""
+        data_out = bytes(command.dataout or b"")  # dataout is None for WRITE SAME with NDOB
+        outcome = await self._execute(ScsiRequest(bytes(command.cdb), data_out, len(command.datain)), timeout)
+
+        command.datain[: len(outcome.data_in)] = outcome.data_in
+        command.sense = bytearray(outcome.sense)
+        return outcome
+
+
+async def _make_reply(execute: Callable[[], Awaitable[ScsiOutcome]]) -> Reply:
+    outcome = await execute()
+    sense = Sense(outcome.sense) if outcome.sense else None
+    return Reply(ScsiStatus(outcome.status), sense, bytes(outcome.data_in), outcome.residual)
+
+
+def _check_status(cdb: bytes, outcome: ScsiOutcome) -> None:
+    """Raise the exception for a status other than GOOD."""
+    if outcome.status == ScsiStatus.CHECK_CONDITION:
+        error = CheckCondition(outcome.sense)
+        # pytest.raises(match=...) also searches the notes, so it finds the names that pairvol's pages use.
+        if cdb[0] == PAIR_CONTROL_OUT and error.refusal is not None:
+            error.add_note(f"The array has refused the pair command: {error.refusal.text}.")
+        else:
+            error.add_note(f"{identify_command(cdb)}: {error.sense.description}")
+        raise error
+    if outcome.status == ScsiStatus.RESERVATION_CONFLICT:
+        raise ReservationConflict
+    if outcome.status != ScsiStatus.GOOD:
+        raise ScsiStatusError(outcome.status)
 
 
 def make_credentials(chap: Sequence[str]) -> ChapCredentials:
@@ -365,7 +459,8 @@ def _parse_cdb(cdb: str | Buffer) -> bytes:
         parsed = bytes.fromhex(cdb) if isinstance(cdb, str) else bytes(memoryview(cdb))
     except (ValueError, TypeError):
         raise UserError(
-            f"CDB {cdb!r} is invalid", fix="give bytes, or hexadecimal such as '12 00 00 00 24 00'"
+            f"CDB {cdb!r} is invalid",
+            fix="give a name such as 'READ(10)', bytes, or hexadecimal such as '12 00 00 00 24 00'",
         ) from None
 
     is_standard = bool(parsed) and parsed[0] >> 5 not in (3, 6, 7)  # the other groups have no fixed length

@@ -6,12 +6,16 @@ They follow pyscsi's conventions: the constructor takes an OpCode and then the C
 pyscsi's metaclass creates every class twice, which breaks ``super()`` without arguments, so base classes are named.
 """
 
-from typing import Any
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any, TypeAlias
 
+from construct import ConstructError
 from pyscsi.pyscsi.scsi_command import SCSICommand
 from pyscsi.pyscsi.scsi_opcode import OpCode
 from pyscsi.utils.converter import decode_bits, encode_dict, scsi_ba_to_int
 
+from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import FenceLevel
 from storage_model.protocol.pair_cdb import (
@@ -24,34 +28,45 @@ from storage_model.protocol.pair_cdb import (
     encode_report_status,
 )
 from storage_model.protocol.pair_status import PairStatus
-from storage_model.standards.scsi_cdb import cdb_length
+from storage_model.standards.scsi_cdb import PrInAction, PrOutAction, cdb_length
+from storage_model.standards.scsi_persistent_reservation import (
+    BasicParameters,
+    MoveParameters,
+    TransportId,
+    decode_capabilities,
+    decode_full_status,
+)
 from storage_model.volume import Buffer
+
+Layout: TypeAlias = Mapping[str, Sequence[int]]
+"""The fields of a CDB in pyscsi's notation: the bit mask and the offset of the first byte, by name."""
 
 RESERVE_6 = OpCode("RESERVE_6", 0x16, {})
 RELEASE_6 = OpCode("RELEASE_6", 0x17, {})
 RESERVE_10 = OpCode("RESERVE_10", 0x56, {})
 RELEASE_10 = OpCode("RELEASE_10", 0x57, {})
-PERSISTENT_RESERVE_IN = OpCode(
-    "PERSISTENT_RESERVE_IN",
-    0x5E,
-    {"READ_KEYS": 0x00, "READ_RESERVATION": 0x01, "REPORT_CAPABILITIES": 0x02, "READ_FULL_STATUS": 0x03},
-)
-PERSISTENT_RESERVE_OUT = OpCode(
-    "PERSISTENT_RESERVE_OUT",
-    0x5F,
-    {
-        "REGISTER": 0x00,
-        "RESERVE": 0x01,
-        "RELEASE": 0x02,
-        "CLEAR": 0x03,
-        "PREEMPT": 0x04,
-        "PREEMPT_AND_ABORT": 0x05,
-        "REGISTER_AND_IGNORE_EXISTING_KEY": 0x06,
-        "REGISTER_AND_MOVE": 0x07,
-    },
-)
+PERSISTENT_RESERVE_IN = OpCode("PERSISTENT_RESERVE_IN", 0x5E, {each.name: int(each) for each in PrInAction})
+PERSISTENT_RESERVE_OUT = OpCode("PERSISTENT_RESERVE_OUT", 0x5F, {each.name: int(each) for each in PrOutAction})
 _PAIR_IN = OpCode("PAIR_CONTROL_IN", PAIR_CONTROL_IN, {"REPORT_STATUS": 0x00})
 _PAIR_OUT = OpCode("PAIR_CONTROL_OUT", PAIR_CONTROL_OUT, {verb.name: int(verb) for verb in PairOut})
+
+
+class FieldOverflow(UserError, OverflowError):
+    """A value that does not fit its field."""
+
+
+def check_field(name: str, value: object, bits: int) -> int:
+    """Return ``value`` if it is an unsigned number of at most ``bits`` bits. Raises FieldOverflow."""
+    if not isinstance(value, int) or not 0 <= value < 1 << bits:
+        raise FieldOverflow(f"{name}={value!r} must be a number from 0 to {(1 << bits) - 1}")
+    return value
+
+
+def encode_fields(layout: Layout, fields: Mapping[str, object], encoded: bytearray) -> None:
+    """Add ``fields`` to ``encoded``. Raises FieldOverflow, where pyscsi would alter another field."""
+    for name, (mask, _offset) in layout.items():
+        check_field(name, fields.get(name, 0), mask.bit_count())
+    encode_dict(fields, layout, encoded)
 
 
 class _Command(SCSICommand):
@@ -77,9 +92,9 @@ class _Command(SCSICommand):
 
     @classmethod
     def marshall_cdb(cls, cdb: dict[str, int]) -> bytearray:
-        """Encode a CDB from a dictionary of its fields."""
+        """Encode a CDB from a dictionary of its fields. Raises UserError if a value does not fit."""
         encoded = bytearray(cdb_length(cdb["opcode"]))
-        encode_dict(cdb, cls._cdb_bits, encoded)
+        encode_fields(cls._cdb_bits, cdb, encoded)
         return encoded
 
     @classmethod
@@ -121,7 +136,9 @@ class Release10(_Command):
 class PersistentReserveIn(_Command):
     """PERSISTENT RESERVE IN (SPC-4 6.15). ``result`` holds ``pr_generation`` and the service action's fields.
 
-    ``alloclen`` is the allocation length in bytes.
+    Those are ``reservation_keys``; or ``reservation_key``, ``scope`` and ``pr_type`` if there is a reservation; or
+    ``full_status``, a list of :class:`FullStatus`. REPORT CAPABILITIES has only ``capabilities``. The last two also
+    have their bytes in ``data``. ``alloclen`` is the allocation length in bytes.
     """
 
     _cdb_bits = {  # noqa: RUF012 (pyscsi convention)
@@ -140,29 +157,34 @@ class PersistentReserveIn(_Command):
 
     @staticmethod
     def unmarshall_datain(data: Any, service_action: int = 0) -> dict[str, Any]:
-        """Decode READ KEYS or READ RESERVATION data. Other service actions return their raw bytes under ``data``."""
-        if service_action == PERSISTENT_RESERVE_IN.serviceaction.REPORT_CAPABILITIES:
-            return {"data": bytes(data[: scsi_ba_to_int(data[:2])])}
+        """Return the fields of the data by name. Of truncated data, only the complete descriptors are decoded."""
+        if service_action == PrInAction.REPORT_CAPABILITIES:
+            result: dict[str, Any] = {"data": bytes(data[: scsi_ba_to_int(data[:2])])}
+            with suppress(ConstructError):  # a short allocation length
+                result["capabilities"] = decode_capabilities(result["data"])
+            return result
 
-        result: dict[str, Any] = {"pr_generation": scsi_ba_to_int(data[:4])}
+        result = {"pr_generation": scsi_ba_to_int(data[:4])}
         body = bytes(data[8 : 8 + scsi_ba_to_int(data[4:8])])
 
-        if service_action == PERSISTENT_RESERVE_IN.serviceaction.READ_KEYS:
+        if service_action == PrInAction.READ_KEYS:
             result["reservation_keys"] = [scsi_ba_to_int(body[at : at + 8]) for at in range(0, len(body) - 7, 8)]
-        elif service_action == PERSISTENT_RESERVE_IN.serviceaction.READ_RESERVATION:
+        elif service_action == PrInAction.READ_RESERVATION:
             if len(body) >= 16:
                 result["reservation_key"] = scsi_ba_to_int(body[:8])
                 result["scope"] = body[13] >> 4
                 result["pr_type"] = body[13] & 0xF
         else:
             result["data"] = body
+            result["full_status"] = decode_full_status(body)
         return result
 
 
 class PersistentReserveOut(_Command):
-    """PERSISTENT RESERVE OUT with the basic parameter list (SPC-4 6.16).
+    """PERSISTENT RESERVE OUT (SPC-4 6.16). Raises UserError if a value does not fit its field or the service action.
 
-    The keys are unsigned 64-bit numbers, and others raise OverflowError. ``aptpl`` and ``all_tg_pt`` are 0 or 1.
+    The keys are unsigned 64-bit numbers. ``aptpl``, ``all_tg_pt`` and ``unreg`` are 0 or 1. REGISTER AND MOVE takes its
+    destination as ``to``, and only it has ``unreg``. ``spec_i_pt`` has further I_T nexuses that a REGISTER registers.
     """
 
     _cdb_bits = {  # noqa: RUF012 (pyscsi convention)
@@ -183,9 +205,29 @@ class PersistentReserveOut(_Command):
         service_action_reservation_key: int = 0,
         aptpl: int = 0,
         all_tg_pt: int = 0,
+        *,
+        spec_i_pt: Sequence[ITNexus] = (),
+        to: ITNexus | None = None,
+        unreg: int = 0,
     ) -> None:
-        parameter_list = bytearray(reservation_key.to_bytes(8) + service_action_reservation_key.to_bytes(8) + bytes(8))
-        parameter_list[20] = all_tg_pt << 2 | aptpl
+        key = check_field("reservation_key", reservation_key, 64)
+        action_key = check_field("service_action_reservation_key", service_action_reservation_key, 64)
+        aptpl = bool(check_field("aptpl", aptpl, 1))
+        all_tg_pt = bool(check_field("all_tg_pt", all_tg_pt, 1))
+        unreg = bool(check_field("unreg", unreg, 1))
+
+        if to is None and not unreg:
+            others = b"".join(_encode_transport_id("spec_i_pt", each) for each in spec_i_pt)
+            parameter_list = BasicParameters(key, action_key, bool(others), all_tg_pt, aptpl, others).encode()
+        elif service_action != PrOutAction.REGISTER_AND_MOVE or all_tg_pt or spec_i_pt:
+            raise UserError(
+                "to= and unreg= are fields of REGISTER AND MOVE, which has neither all_tg_pt nor spec_i_pt",
+                fix="omit the fields that the service action lacks",
+            )
+        else:
+            destination = _encode_transport_id("to", to)
+            assert to is not None
+            parameter_list = MoveParameters(key, action_key, to.target_port, destination, unreg, aptpl).encode()
 
         cdb = self.build_cdb(
             opcode=opcode.value,
@@ -195,6 +237,12 @@ class PersistentReserveOut(_Command):
             parameter_list_length=len(parameter_list),
         )
         _Command.__init__(self, opcode, cdb, parameter_list)
+
+
+def _encode_transport_id(field: str, nexus: object) -> bytes:
+    if not isinstance(nexus, ITNexus):
+        raise UserError(f"{field}={nexus!r} is not an I_T nexus", fix="give the result of a device's read_nexus()")
+    return TransportId(nexus.initiator_name, nexus.isid).encode()
 
 
 class PairControlInCommand(_Command):

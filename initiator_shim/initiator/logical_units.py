@@ -2,15 +2,12 @@
 
 from initiator_shim.initiator.command_executor import CommandExecutor, execute_with_ua_retry
 from initiator_shim.initiator.session_errors import SessionError
-from storage_model.standards.iscsi_codes import lun_from_bytes
 from storage_model.standards.scsi_cdb import OperationCode
+from storage_model.standards.scsi_pages import Association, DesignatorType, VpdPage, decode_designators, decode_luns
 from storage_model.standards.scsi_task import ScsiStatus
 
 _REPORT_LUNS_BYTES = 16384  # 2047 units
 _VPD_BYTES = 4096
-_DEVICE_IDENTIFICATION = 0x83
-_TARGET_PORT_ASSOCIATION = 1
-_RELATIVE_TARGET_PORT = 4
 
 
 async def report_luns(executor: CommandExecutor, timeout: float = 5.0) -> list[int]:
@@ -22,8 +19,7 @@ async def report_luns(executor: CommandExecutor, timeout: float = 5.0) -> list[i
     outcome = await execute_with_ua_retry(executor, 0, cdb, b"", _REPORT_LUNS_BYTES, timeout)
     if outcome.status != ScsiStatus.GOOD or len(outcome.data_in) < 8:
         raise SessionError(f"REPORT LUNS failed (status {outcome.status:02X}h)")
-    end = 8 + min(int.from_bytes(outcome.data_in[:4]), len(outcome.data_in) - 8)
-    return sorted(lun_from_bytes(outcome.data_in[at : at + 8]) for at in range(8, end - 7, 8))
+    return decode_luns(outcome.data_in)
 
 
 async def read_relative_target_port(executor: CommandExecutor, lun: int, timeout: float = 5.0) -> int | None:
@@ -31,20 +27,15 @@ async def read_relative_target_port(executor: CommandExecutor, lun: int, timeout
 
     ``timeout`` is in seconds. Raises SessionError.
     """
-    cdb = bytes((OperationCode.INQUIRY, 1, _DEVICE_IDENTIFICATION)) + _VPD_BYTES.to_bytes(2) + bytes(1)
+    cdb = bytes((OperationCode.INQUIRY, 1, VpdPage.DEVICE_IDENTIFICATION)) + _VPD_BYTES.to_bytes(2) + bytes(1)
     outcome = await execute_with_ua_retry(executor, lun, cdb, b"", _VPD_BYTES, timeout)
 
     page = outcome.data_in
-    if outcome.status != ScsiStatus.GOOD or len(page) < 4 or page[1] != _DEVICE_IDENTIFICATION:
+    if outcome.status != ScsiStatus.GOOD or len(page) < 4 or page[1] != VpdPage.DEVICE_IDENTIFICATION:
         return None
 
-    # Each descriptor has a 4-byte header, whose last byte is the length of the designator.
-    descriptors = page[4 : 4 + int.from_bytes(page[2:4])]
-    while len(descriptors) >= 4:
-        designator = descriptors[4 : 4 + descriptors[3]]
-        association = descriptors[1] >> 4 & 3
-        designator_type = descriptors[1] & 0xF
-        if (association, designator_type) == (_TARGET_PORT_ASSOCIATION, _RELATIVE_TARGET_PORT) and len(designator) == 4:
-            return int.from_bytes(designator[2:])
-        descriptors = descriptors[4 + len(designator) :]
+    for designator in decode_designators(page):
+        kind = designator.association, designator.designator_type
+        if kind == (Association.TARGET_PORT, DesignatorType.RELATIVE_TARGET_PORT) and len(designator.value) == 4:
+            return int.from_bytes(designator.value[2:])
     return None

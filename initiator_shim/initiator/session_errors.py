@@ -24,6 +24,10 @@ class CommandRejected(SessionError):
     """The target answered with a Reject, or with a response code other than 'completed' (RFC 7143 §11.4.3, §11.17)."""
 
 
+class MalformedReply(SessionError):
+    """A command has returned GOOD, but its data is too short or invalid."""
+
+
 def access_rule_hint(initiator_name: str) -> str:
     """Return the hint for an initiator to which the array denies access."""
     return f"the array needs an access rule for {initiator_name}, from this host's address"

@@ -65,6 +65,11 @@ def log_page(page_code: int, body: bytes, *, subpage: int = 0) -> bytes:
     return bytes(_PAGE.build({"page_code": first, "subpage": subpage, "body": body}))
 
 
+def decode_log_parameters(body: bytes) -> dict[int, bytes]:
+    """Return the values in the body of a log page by parameter code. A truncated last parameter is ignored."""
+    return {each.code: each.value for each in c.GreedyRange(_PARAMETER).parse(body)}
+
+
 def supported_pages(pages: Iterable[int]) -> bytes:
     """Encode the Supported Log Pages page, 00h (SPC-4 7.3.17)."""
     return log_page(LogPage.SUPPORTED_PAGES, bytes(pages))

@@ -5,7 +5,7 @@ To add a page, add a line to :data:`MODE_PAGES` and update ``test_mode_sense_pag
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from enum import IntEnum
+from enum import Enum, IntEnum
 
 
 class ModePage(IntEnum):
@@ -37,6 +37,28 @@ CACHING_WCE = (2, 0x04)
 CONTROL_D_SENSE = (2, 0x04)
 CONTROL_SWP = (4, 0x08)
 """The (byte offset, bit mask) in their mode pages of WCE, D_SENSE and SWP, which MODE SELECT may change."""
+
+
+class ModeField(Enum):
+    """The fields of mode pages that a test reads and sets by name, as (page, byte offset, bit mask).
+
+    WP and DPOFUA are in the header of MODE SENSE(10) data, and are read-only.
+    """
+
+    WP = (NO_PAGE, 3, WRITE_PROTECT)
+    DPOFUA = (NO_PAGE, 3, DPOFUA)
+    AWRE = (ModePage.READ_WRITE_ERROR_RECOVERY, 2, 0x80)
+    ARRE = (ModePage.READ_WRITE_ERROR_RECOVERY, 2, 0x40)
+    WCE = (ModePage.CACHING, *CACHING_WCE)
+    RCD = (ModePage.CACHING, 2, 0x01)
+    TST = (ModePage.CONTROL, 2, 0xE0)
+    D_SENSE = (ModePage.CONTROL, *CONTROL_D_SENSE)
+    QERR = (ModePage.CONTROL, 3, 0x06)
+    UA_INTLCK_CTRL = (ModePage.CONTROL, 4, 0x30)
+    SWP = (ModePage.CONTROL, *CONTROL_SWP)
+    TAS = (ModePage.CONTROL, 5, 0x40)
+    DEXCPT = (ModePage.INFORMATIONAL_EXCEPTIONS, 2, 0x08)
+    MRIE = (ModePage.INFORMATIONAL_EXCEPTIONS, 3, 0x0F)
 
 
 @dataclass(frozen=True, slots=True)

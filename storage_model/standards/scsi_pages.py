@@ -10,7 +10,7 @@ from hashlib import sha256
 
 import construct as c
 
-from storage_model.standards.iscsi_codes import lun_to_bytes
+from storage_model.standards.iscsi_codes import lun_from_bytes, lun_to_bytes
 
 # INQUIRY
 
@@ -311,7 +311,19 @@ def lba_status(descriptors: Iterable[tuple[int, int, int]]) -> bytes:
     return (len(body) + 4).to_bytes(4, "big") + b"\0" * 4 + body
 
 
+def unmap_parameter_list(ranges: Iterable[tuple[int, int]]) -> bytes:
+    """Encode an UNMAP parameter list from (LBA, blocks) tuples (SBC-3 5.28.2)."""
+    body = b"".join(lba.to_bytes(8) + blocks.to_bytes(4) + bytes(4) for lba, blocks in ranges)
+    return (len(body) + 6).to_bytes(2) + len(body).to_bytes(2) + bytes(4) + body
+
+
 def report_luns(luns: Iterable[int]) -> bytes:
     """Encode REPORT LUNS parameter data (SPC-4 6.35)."""
     body = b"".join(lun_to_bytes(lun) for lun in luns)
     return len(body).to_bytes(4, "big") + b"\0" * 4 + body
+
+
+def decode_luns(data: bytes) -> list[int]:
+    """Return the LUNs in REPORT LUNS parameter data, in ascending order. A truncated last entry is ignored."""
+    entries = data[8 : 8 + int.from_bytes(data[:4])]
+    return sorted(lun_from_bytes(entries[at : at + 8]) for at in range(0, len(entries) - 7, 8))

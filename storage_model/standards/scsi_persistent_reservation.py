@@ -298,6 +298,29 @@ def encode_full_status(generation: int, descriptors: Sequence[FullStatus]) -> by
     return _report(generation, b"".join(descriptor.encode() for descriptor in descriptors))
 
 
+def decode_full_status(descriptors: bytes) -> list[FullStatus]:
+    """Decode the descriptors that follow the header of READ FULL STATUS data. A truncated last one is ignored."""
+    return [
+        FullStatus(
+            fields.key,
+            _decode_registrant(fields.transport_id),
+            fields.relative_target_port,
+            fields.flags.holder,
+            fields.scope_and_type,
+            fields.flags.all_tg_pt,
+        )
+        for fields in c.GreedyRange(_FULL_STATUS).parse(descriptors)
+    ]
+
+
+def _decode_registrant(transport_id: bytes) -> TransportId:
+    """Decode the TransportID of a registrant. One that is not for iSCSI gets its bytes in hexadecimal as its name."""
+    try:
+        return decode_transport_ids(transport_id, 0)[0]
+    except (CheckCondition, IndexError):
+        return TransportId(transport_id.hex(), None)
+
+
 def _report(generation: int, descriptors: bytes) -> bytes:
     return bytes(_REPORT.build({"generation": generation, "descriptors": descriptors}))
 
@@ -322,4 +345,34 @@ def encode_capabilities(*, power_loss: bool, activated: bool, type_mask: int = A
                 "type_mask": type_mask,
             }
         )
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Capabilities:
+    """REPORT CAPABILITIES data (SPC-4 table 207), with the standard's names of its bits.
+
+    ``types`` has the supported reservation types, and is empty unless TMV is set.
+    """
+
+    crh: bool
+    sip_c: bool
+    atp_c: bool
+    ptpl_c: bool
+    ptpl_a: bool
+    types: frozenset[int]
+
+
+def decode_capabilities(data: bytes) -> Capabilities:
+    """Decode REPORT CAPABILITIES data. Raises ``ConstructError`` if it is malformed."""
+    fields = _CAPABILITIES.parse(data)
+    # The mask has bit N for type N, but its low byte comes first.
+    mask = int.from_bytes(fields.type_mask.to_bytes(2), "little") if fields.more.type_mask_valid else 0
+    return Capabilities(
+        crh=fields.capable.compatible_reservation_handling,
+        sip_c=fields.capable.specify_initiator_ports,
+        atp_c=fields.capable.all_target_ports,
+        ptpl_c=fields.capable.persist_through_power_loss,
+        ptpl_a=fields.more.activated,
+        types=frozenset(code for code in range(16) if mask >> code & 1),
     )

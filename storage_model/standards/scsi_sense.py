@@ -7,11 +7,12 @@ ASC and ASCQ are handled as one 16-bit number with the ASC in the high byte. The
 from dataclasses import replace
 from struct import Struct
 
-from storage_model.errors import CheckCondition
+from storage_model.errors import CheckCondition, UserError, did_you_mean
 from storage_model.formats import FrozenStruct
 from storage_model.standards.scsi_sense_codes import AscAscq as AscAscq
 from storage_model.standards.scsi_sense_codes import SenseKey as SenseKey
 from storage_model.standards.scsi_sense_codes import format_sense as format_sense
+from storage_model.standards.scsi_sense_codes import list_sense_names, parse_sense_code
 
 FIXED_CURRENT = 0x70
 DESCRIPTOR_CURRENT = 0x72
@@ -99,11 +100,12 @@ class SenseData(FrozenStruct, frozen=True):
         return f"{self.sense_key:X}h {self.asc:02X}h/{self.ascq:02X}h"
 
 
-class Sense(str):
-    """Sense data as a test sees it: the string ``KEY/ASC/ASCQ`` in upper-case hexadecimal, such as ``"2/04/01"``.
+class SenseFields:
+    """The decoded fields of sense data, and its comparison with a sense code. ``raw`` is the data as received.
 
-    ``key``, ``asc``, ``ascq`` and ``information`` are the decoded fields, and ``raw`` is the data as received. Raises
-    ``ValueError`` if ``raw`` is not sense data.
+    The object equals its code by number or by name, and each part of that code:
+    ``"2/04/0B"``, ``"NOT READY, standby"``, ``"standby"``, ``"NOT READY"`` and ``SenseKey.NOT_READY``. The comparison
+    with a misspelled or incomplete name raises UserError, because ``!=`` would always be true.
     """
 
     raw: bytes
@@ -112,23 +114,74 @@ class Sense(str):
     ascq: int
     information: int | None
 
-    def __new__(cls, raw: bytes) -> "Sense":
-        data = decode_sense(raw)
-        sense = super().__new__(cls, f"{data.sense_key:X}/{data.asc:02X}/{data.ascq:02X}")
-        sense.raw = bytes(raw)
-        sense.information = data.information
-        sense.key = data.sense_key
-        sense.asc = data.asc
-        sense.ascq = data.ascq
-        return sense
-
-    def __getnewargs__(self) -> tuple[bytes]:  # type: ignore[override]  # copy and pickle pass this to __new__
-        return (self.raw,)
+    def _set_fields(self, raw: bytes, data: SenseData) -> None:
+        self.raw = bytes(raw)
+        self.key = data.sense_key
+        self.asc = data.asc
+        self.ascq = data.ascq
+        self.information = data.information
 
     @property
     def description(self) -> str:
         """The code by name and number: ``NOT READY, becoming ready (2/04/01)``."""
         return format_sense(self.key, self.asc << 8 | self.ascq)
+
+    def __str__(self) -> str:
+        return f"{self.key:X}/{self.asc:02X}/{self.ascq:02X}"
+
+    def __repr__(self) -> str:
+        return repr(self.description)
+
+    def __hash__(self) -> int:
+        return hash(str(self))
+
+    def __eq__(self, other: object) -> bool:
+        match other:
+            case SenseFields():
+                return str(self) == str(other)
+            case SenseKey():
+                return self.key == other
+            case str():
+                return self._has_code(other)
+            case bytes() | bytearray():
+                return self.raw == other
+        return NotImplemented
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def _has_code(self, text: str) -> bool:
+        # A whole description ends with its number.
+        code = parse_sense_code(text.rpartition("(")[2].removesuffix(")"))
+        if code is None:
+            _reject_misspelled_name(text)
+            return False
+        return code.key in (None, self.key) and code.asc_ascq in (None, self.asc << 8 | self.ascq)
+
+
+def _reject_misspelled_name(text: str) -> None:
+    """Raise UserError if ``text`` resembles the name of a sense code. Other strings, such as "GOOD", just differ."""
+    names = list_sense_names()
+    longer = [name for name in names if text and f" {text.lower()} " in f" {name.lower()} "]
+    guess = f": did you mean {longer[0]}?" if longer else did_you_mean(text, names)
+    if guess:
+        raise UserError(f"{text!r} is not a known sense code{guess}", fix="")
+
+
+class Sense(SenseFields, str):
+    """The sense data of a reply: the string ``KEY/ASC/ASCQ`` in upper-case hexadecimal, such as ``"2/04/01"``.
+
+    Raises ``ValueError`` if ``raw`` is not sense data.
+    """
+
+    def __new__(cls, raw: bytes) -> "Sense":
+        data = decode_sense(raw)
+        sense = super().__new__(cls, f"{data.sense_key:X}/{data.asc:02X}/{data.ascq:02X}")
+        sense._set_fields(raw, data)
+        return sense
+
+    def __getnewargs__(self) -> tuple[bytes]:  # type: ignore[override]  # copy and pickle pass this to __new__
+        return (self.raw,)
 
 
 def to_sense_data(error: CheckCondition) -> SenseData:

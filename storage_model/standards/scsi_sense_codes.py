@@ -1,6 +1,9 @@
 """Sense keys and additional sense codes, and their text form for logs and error messages (SPC-4 4.5.6)."""
 
+import re
 from enum import IntEnum
+from functools import cache
+from typing import NamedTuple
 
 
 class SenseKey(IntEnum):
@@ -46,6 +49,8 @@ class AscAscq(IntEnum):
     INCORRECT_COPY_TARGET_DEVICE_TYPE = 0x0D03
     INVALID_FIELD_IN_COMMAND_INFORMATION_UNIT = 0x0E03
     UNRECOVERED_READ_ERROR = 0x1100
+    RECOVERED_DATA_WITH_RETRIES = 0x1701
+    """Only for injected faults."""
     PARAMETER_LIST_LENGTH_ERROR = 0x1A00
     MISCOMPARE_DURING_VERIFY_OPERATION = 0x1D00
     INVALID_COMMAND_OPERATION_CODE = 0x2000
@@ -96,6 +101,15 @@ class AscAscq(IntEnum):
     INSUFFICIENT_REGISTRATION_RESOURCES = 0x5504
 
 
+class SenseCode(NamedTuple):
+    """A sense code as a user gives it. A part that is None has been left open."""
+
+    key: int | None
+    asc_ascq: int | None
+
+
+_HEX_BYTE = "(?:0x)?([0-9a-f]{1,2})h?"
+_NUMBERS = re.compile(f"(?:(?:0x)?0?([0-9a-f])h?/)?{_HEX_BYTE}/{_HEX_BYTE}", re.IGNORECASE)
 _FIRST_VENDOR_CODE = 0x8000
 _KEY_NAMES = {int(key): key.name.replace("_", " ") for key in SenseKey}
 _CODE_NAMES = {int(code): code.name.replace("_", " ").lower().replace("cdb", "CDB") for code in AscAscq} | {
@@ -122,3 +136,37 @@ def format_sense(sense_key: int, asc_ascq: int, vendor_name: str = "vendor speci
     key = _KEY_NAMES.get(sense_key, "unknown sense key")
     code = _CODE_NAMES.get(asc_ascq, vendor_name if asc_ascq >= _FIRST_VENDOR_CODE else "unknown code")
     return f"{key}, {code} ({sense_key:X}/{asc_ascq >> 8:02X}/{asc_ascq & 0xFF:02X})"
+
+
+def parse_sense_code(text: str) -> SenseCode | None:
+    """Parse a sense code by number or by name. Return None if ``text`` is neither.
+
+    A number is ``KEY/ASC/ASCQ`` or ``ASC/ASCQ`` in hexadecimal. A name is that of a sense key, of an additional sense
+    code, or of both: ``NOT READY``, ``standby`` or ``NOT READY, standby``. Case and punctuation are ignored.
+    """
+    if numbers := _NUMBERS.fullmatch(text.strip()):
+        key, asc, ascq = numbers.groups()
+        return SenseCode(None if key is None else int(key, 16), int(asc, 16) << 8 | int(ascq, 16))
+    return _index_names().get(_normalise(text))
+
+
+def list_sense_names() -> list[str]:
+    """Return the names that :func:`parse_sense_code` accepts, with the short name of each additional sense code."""
+    both = [f"{key}, {code}" for key in _KEY_NAMES.values() for code in _CODE_NAMES.values()]
+    return [*_KEY_NAMES.values(), *_CODE_NAMES.values(), *both]
+
+
+@cache
+def _index_names() -> dict[str, SenseCode]:
+    keys: dict[str, int | None] = {key.name: key for key in SenseKey}
+    codes: dict[str, int | None] = {name: code for code in AscAscq for name in (code.name, _CODE_NAMES[code])}
+    return {
+        _normalise(key_name + code_name): SenseCode(key, code)
+        for key_name, key in (keys | {"": None}).items()
+        for code_name, code in (codes | {"": None}).items()
+        if key_name or code_name
+    }
+
+
+def _normalise(name: str) -> str:
+    return re.sub("[^A-Z0-9]", "", name.upper())

@@ -6,16 +6,16 @@ import time
 from initiator_shim.initiator.command_executor import parse_sense
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.named_commands import ScsiRequest, build_command
 from storage_model.errors import PairvolError
-from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
-from storage_model.standards.scsi_sense import SenseKey, format_sense
+from storage_model.standards.scsi_sense import AscAscq, SenseKey, format_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 
 _BLOCK_BYTES = 512
 _TIMEOUT_SECONDS = 30.0
 """The command timeout, as in Linux. An array holds a command for up to 20 s during a tiebreak."""
 _RETRY_SECONDS = 0.005
-_ALUA_TRANSITION = SenseKey.NOT_READY, 0x040A
+_ALUA_TRANSITION = SenseKey.NOT_READY, AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_ASYMMETRIC_ACCESS_STATE_TRANSITION
 
 
 class ReadFailed(PairvolError):
@@ -43,13 +43,13 @@ class DemoDisk:
         self._lun = lun
 
     async def check_path(self) -> ScsiOutcome:
-        return await self._execute(bytes((OperationCode.TEST_UNIT_READY, 0, 0, 0, 0, 0)))
+        return await self._execute(build_command("TEST UNIT READY"))
 
     async def reserve(self) -> ScsiOutcome:
-        return await self._execute(bytes((OperationCode.RESERVE_6, 0, 0, 0, 0, 0)))
+        return await self._execute(build_command("RESERVE(6)"))
 
     async def release(self) -> ScsiOutcome:
-        return await self._execute(bytes((OperationCode.RELEASE_6, 0, 0, 0, 0, 0)))
+        return await self._execute(build_command("RELEASE(6)"))
 
     async def reset(self) -> None:
         """Send LOGICAL UNIT RESET, which stands for the patent's bus device reset."""
@@ -57,19 +57,19 @@ class DemoDisk:
 
     async def write(self, lba: int, text: str) -> ScsiOutcome:
         """Write one block, which holds ``text``."""
-        return await self._execute(encode_block_cdb(OperationCode.WRITE_10, lba, 1), text.encode().ljust(_BLOCK_BYTES))
+        return await self._execute(build_command("WRITE(10)", lba=lba, write=text.encode().ljust(_BLOCK_BYTES)))
 
     async def read(self, lba: int) -> str:
         """Return the text of one block. Raises ReadFailed."""
-        outcome = await self._execute(encode_block_cdb(OperationCode.READ_10, lba, 1), data_in_length=_BLOCK_BYTES)
+        outcome = await self._execute(build_command("READ(10)", lba=lba))
         if outcome.status != ScsiStatus.GOOD:
             raise ReadFailed(f"READ of block {lba} at LUN {self._lun} failed with {format_outcome(outcome)}")
         return bytes(outcome.data_in).decode(errors="replace").rstrip()
 
-    async def _execute(self, cdb: bytes, data_out: bytes = b"", data_in_length: int = 0) -> ScsiOutcome:
+    async def _execute(self, request: ScsiRequest) -> ScsiOutcome:
         deadline = time.monotonic() + _TIMEOUT_SECONDS
         while True:
-            outcome = await self._session.execute(self._lun, cdb, data_out, data_in_length, _TIMEOUT_SECONDS)
+            outcome = await self._session.execute(self._lun, *request, _TIMEOUT_SECONDS)
             if not _is_transient(outcome) or time.monotonic() > deadline:
                 return outcome
             await asyncio.sleep(_RETRY_SECONDS)

@@ -15,6 +15,7 @@ from storage_model.errors import UserError
 from storage_model.nexus import is_full_name
 from storage_model.process.loop_thread import LoopThread
 from storage_model.requests import RequestKind
+from storage_model.standards.scsi_target_port_groups import AccessState
 from storage_model.volume import Buffer
 from target.array.array import Array
 from target.assembly.config_source import ConfigSource
@@ -30,6 +31,7 @@ from target.iscsi.trace_output import Trace
 from target.testing.faults import InjectedFault, Option, UnusedFaultWarning, format_fault
 
 _HOST_PREFIX = "iqn.2026-11.org.pairvol:"
+_DEFAULT_BLOCK_BYTES = 512
 
 
 class IscsiArray:
@@ -143,7 +145,7 @@ class IscsiArray:
         return self.ports[0].alua
 
     @alua.setter
-    def alua(self, state: str) -> None:
+    def alua(self, state: str | AccessState) -> None:
         self.ports[0].alua = state
 
     @property
@@ -174,6 +176,7 @@ class IscsiArray:
         chap: Sequence[str] | None = None,
         digests: bool = False,
         clear_unit_attention: bool = True,
+        retry_unit_attention: bool = False,
         timeout: float = 30.0,
         rewrite: Rewrite = lambda pdu: pdu,
     ) -> Device:
@@ -182,7 +185,8 @@ class IscsiArray:
         ``host`` is an iSCSI name, or its end after ``iqn.2026-11.org.pairvol:``. ``port`` is the target port, by
         default the first. ``chap`` replaces the credentials that the array was started with. ``digests`` requires
         header and data digests. With ``clear_unit_attention=False``, the first command gets the power-on unit
-        attention. ``timeout`` is in seconds, for the login and for each command. Raises SessionError.
+        attention. With ``retry_unit_attention``, a command that gets a unit attention is repeated. ``timeout`` is in
+        seconds, for the login and for each command. Raises SessionError.
 
         ``rewrite`` gets each outgoing PDU, and returns its replacement: a PDU, a list of PDUs, or the bytes to send.
         """
@@ -196,8 +200,15 @@ class IscsiArray:
             timeout=timeout,
             digests=digests,
             clear_unit_attention=clear_unit_attention and self._clear_unit_attentions,
+            retry_unit_attention=retry_unit_attention,
             rewrite=rewrite,
         )
+        return self._adopt(device, lun)
+
+    def _adopt(self, device: Device, lun: int) -> Device:
+        """Close ``device`` together with the array, and give it the block size, so that it sends no READ CAPACITY."""
+        volumes = self._running.reloader.config.volumes
+        device.block_size = next((each.block_length for each in volumes if each.lun == lun), _DEFAULT_BLOCK_BYTES)
         return self._exit_stack.enter_context(device)
 
     def _clear_unit_attentions(self, device: Device) -> None:
@@ -290,8 +301,9 @@ class IscsiArray:
         return self.thread.call(lambda: list(self._testbed.check_results.sessions))
 
     def unit_attention(self, code: str, *, lun: int | None = None, host: str | None = None) -> None:
-        """Queue a unit attention such as ``"2A/09"`` for the sessions that are logged in, by default for all.
+        """Queue a unit attention for the sessions that are logged in, by default for all.
 
+        ``code`` is a name such as ``"capacity data has changed"``, or a number such as ``"2A/09"``.
         Raises UserError if no such session exists.
         """
         self.thread.call(partial(self._testbed.portal.establish_unit_attention, str(code), lun, host))
@@ -448,16 +460,16 @@ class Port:
         return self.get_alua()
 
     @alua.setter
-    def alua(self, state: str) -> None:
+    def alua(self, state: str | AccessState) -> None:
         self.set_alua(state)
 
     def get_alua(self, *, lun: int | None = None) -> str:
         """Return the ALUA state for ``lun``, or else the one for the LUNs without states of their own."""
         return self._thread.call(partial(self._testbed.portal.get_alua, self.number, lun))
 
-    def set_alua(self, state: str, *, lun: int | None = None) -> None:
+    def set_alua(self, state: str | AccessState, *, lun: int | None = None) -> None:
         """Set the ALUA state for ``lun``, or for all LUNs. Sessions get the unit attention 6/2A/06 there."""
-        self._thread.call(partial(self._testbed.portal.set_alua, self.number, state, lun))
+        self._thread.call(partial(self._testbed.portal.set_alua, self.number, str(state), lun))
 
     def redirect(self, to: "Port | IscsiArray | str | None") -> None:
         """Redirect logins to a port, an array or a ``host:port``, and ask the sessions to log out. None ends that.

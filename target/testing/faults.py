@@ -1,6 +1,7 @@
 """A test's handle on an injected fault, and the conversion of keyword arguments to the fault syntax. [IO]"""
 
 import asyncio
+import re
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from functools import partial
@@ -77,14 +78,18 @@ def format_fault(text: str, options: Mapping[str, Option]) -> str:
 def _format_value(key: str, value: Option) -> str:
     """Return a Python value in the fault syntax of the option ``key``. Raises UserError for a range in ``lba``."""
     match key, value:
+        case "page", int():
+            return f"0x{value:02X}"
         case _, Enum():
             return value.name.replace("_", " ")
-        case "on" | "status" | "page", int():
+        case "on" | "status", int():
             return f"0x{value:02X}"
         case "on", [*names]:
             return "+".join(_format_value(key, name) for name in names)
         case "page", [*codes]:
             return "/".join(_format_value(key, code) for code in codes)
+        case "sense", str():
+            return re.sub(r",\s*", "/", value)  # as in "NOT READY, standby"; a comma would end the option
         case "sense", (int(sense_key), int(asc_ascq)) if asc_ascq > 0xFF or not asc_ascq:
             # ASC and ASCQ as one 16-bit number. A value from 01h to FFh could also be an ASC without its ASCQ.
             return f"{sense_key:X}/{asc_ascq >> 8:02X}/{asc_ascq & 0xFF:02X}"

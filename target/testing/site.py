@@ -130,7 +130,7 @@ class Site(IscsiArray):
             clear_unit_attention=self._clear_unit_attentions,
             retry_unit_attention=True,
         )
-        return self._exit_stack.enter_context(device)
+        return self._adopt(device, lun)
 
     def add_host(self, name: str | None = None) -> str:
         """Give a new host at this site all volumes and start its shim. Return its initiator name. Raises UserError."""

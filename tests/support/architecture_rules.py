@@ -227,7 +227,11 @@ def no_imports_of_tests(source: SourceFile) -> Iterator[Violation]:
         )
 
 
-_COMMAND_KIT = ("pairvol", "initiator_shim.device", "initiator_shim.disk_commands", "storage_model.command_builder")
+_COMMAND_KIT = (
+    "pairvol",
+    *(f"initiator_shim.{name}" for name in ("device", "disk_commands", "disk_replies", "named_commands")),
+    "initiator_shim.pyscsi_commands",
+)
 """The modules with which users build commands and decode replies."""
 
 

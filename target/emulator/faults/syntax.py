@@ -15,6 +15,7 @@ from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PAIR_CONTROL_I
 from storage_model.requests import RequestKind, RequestType, normalise_words, select_requests
 from storage_model.standards.iscsi_codes import LoginStatus, RejectReason
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
+from storage_model.standards.scsi_sense_codes import parse_sense_code
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunctionResponse
 from target.emulator.faults.fault import (
     MAX_FAULTS,
@@ -56,7 +57,6 @@ _ERROR_CODES: dict[RequestKind, list[IntEnum]] = {
 }
 """The values of ``status``. Success is excluded, because it would acknowledge a request that was not executed."""
 _COMMANDS = frozenset(requests.COMMANDS.values())
-_HEX_BYTE = "(?:0x)?([0-9a-f]{1,2})h?"
 _MAX_LBA = (1 << 64) - 1
 
 
@@ -83,20 +83,25 @@ def parse_faults(text: str, where: str, lun: int | None = None) -> tuple[Fault, 
 
 
 def parse_sense(text: str) -> tuple[int, int]:
-    """Parse ``KEY/ASC/ASCQ`` in hexadecimal, and return the key and ASC << 8 | ASCQ. Raises UserError."""
-    found = re.fullmatch("/".join([_HEX_BYTE] * 3), text, re.IGNORECASE)
-    if found is None or int(found[1], 16) > 0xF:
-        raise UserError(f"sense={text} is not KEY/ASC/ASCQ in hexadecimal with a key from 0 to F, such as 3/11/00")
-    key, asc, ascq = (int(part, 16) for part in found.groups())
-    return key, asc << 8 | ascq
+    """Parse ``KEY/ASC/ASCQ`` or its name, and return the key and ASC << 8 | ASCQ. Raises UserError."""
+    code = parse_sense_code(text)
+    if code is None or code.key is None or code.asc_ascq is None:
+        raise UserError(
+            f"sense={text} is not KEY/ASC/ASCQ in hexadecimal with a key from 0 to F, such as 3/11/00, or both names,"
+            " such as NOT READY/becoming ready"
+        )
+    return code.key, code.asc_ascq
 
 
 def parse_unit_attention(text: str) -> int:
-    """Parse ``ASC/ASCQ`` or ``6/ASC/ASCQ`` in hexadecimal, and return ASC << 8 | ASCQ. Raises UserError."""
-    found = re.fullmatch(f"(?:0?6h?/)?{_HEX_BYTE}/{_HEX_BYTE}", text.strip(), re.IGNORECASE)
-    if found is None:
-        raise UserError(f"unit attention {text!r} is not ASC/ASCQ in hexadecimal, such as 2A/09")
-    return int(found[1], 16) << 8 | int(found[2], 16)
+    """Parse ``ASC/ASCQ``, ``6/ASC/ASCQ`` or its name, and return ASC << 8 | ASCQ. Raises UserError."""
+    code = parse_sense_code(text)
+    if code is None or code.key not in (None, SenseKey.UNIT_ATTENTION) or code.asc_ascq is None:
+        raise UserError(
+            f"unit attention {text!r} is not ASC/ASCQ in hexadecimal, such as 2A/09, or a name, such as"
+            " 'capacity data has changed'"
+        )
+    return code.asc_ascq
 
 
 def _split_options(fields: list[str]) -> dict[str, str]:

@@ -225,7 +225,7 @@ def test_history_describes_each_command(iscsi_array_factory: ArrayFactory) -> No
 @pytest.mark.parametrize(
     ("cdb", "options", "message"),
     [
-        ("12 0", {}, "give bytes, or hexadecimal"),
+        ("12 0", {}, "bytes, or hexadecimal"),
         ("28 00 00 00", {}, "operation code 28h needs 10"),
         ("", {}, "give 1 to 16"),
         (TEST_UNIT_READY, {"read": 1, "write": b"x"}, "either read=BYTE_COUNT or write=BYTES"),

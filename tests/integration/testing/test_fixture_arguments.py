@@ -52,4 +52,4 @@ def test_page_code_can_be_written_as_in_the_standards(iscsi_array_factory: Array
 )
 def test_unknown_argument_is_rejected_with_the_fix(iscsi_array_factory: ArrayFactory, name: str, fix: str) -> None:
     with pytest.raises(UserError, match=fix):
-        iscsi_array_factory(**{name: "1"})
+        iscsi_array_factory(**{name: "1"})  # type: ignore[arg-type]

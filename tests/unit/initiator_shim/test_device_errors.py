@@ -1,11 +1,12 @@
-"""The exceptions that ``Device`` raises for pyscsi commands."""
+"""The exceptions that ``Device`` raises for SCSI errors, and the comparison of their sense codes."""
 
 import pickle
 
 import pytest
 
 from initiator_shim.device import CheckCondition, ReservationConflict, ScsiStatusError
-from storage_model.standards.scsi_sense import SenseData, encode_sense
+from storage_model.errors import UserError
+from storage_model.standards.scsi_sense import Sense, SenseData, SenseKey, encode_sense
 
 
 @pytest.mark.parametrize("response_code", [0x70, 0x71, 0x72, 0x73])
@@ -43,3 +44,59 @@ def test_check_condition_accepts_more_forwarded_sense_data_than_the_fixed_format
 def test_error_can_be_returned_from_a_child_process(error: Exception, text: str) -> None:
     received = pickle.loads(pickle.dumps(error))  # noqa: S301 (the test's own data)
     assert type(received) is type(error) and str(received).endswith(text)
+
+
+STANDBY = encode_sense(SenseData(0x2, 0x040B))
+on_reply_and_exception = pytest.mark.parametrize(
+    "sense", [Sense(STANDBY), CheckCondition(STANDBY).sense], ids=["reply", "error"]
+)
+
+
+@on_reply_and_exception
+@pytest.mark.parametrize(
+    "code",
+    [
+        "2/04/0B",
+        "2/4/b",
+        "04/0B",
+        "standby",
+        "NOT READY",
+        "not ready, Standby",
+        "NOT READY, standby (2/04/0B)",
+        "LOGICAL UNIT NOT ACCESSIBLE, TARGET PORT IN STANDBY STATE",
+        SenseKey.NOT_READY,
+        STANDBY,
+        Sense(encode_sense(SenseData(0x2, 0x040B), descriptor_format=True)),
+    ],
+)
+def test_sense_equals_its_code_by_name_and_by_number(sense: object, code: object) -> None:
+    assert (sense == code, code == sense, sense != code) == (True, True, False)
+
+
+@on_reply_and_exception
+@pytest.mark.parametrize(
+    "code",
+    ["6/04/0B", "2/04/0A", "unavailable", "MEDIUM ERROR", "MEDIUM ERROR, standby", SenseKey.NO_SENSE, "GOOD", "", None],
+)
+def test_sense_differs_from_another_code(sense: object, code: object) -> None:
+    assert (sense == code, sense != code) == (False, True)
+
+
+@on_reply_and_exception
+@pytest.mark.parametrize(("name", "guess"), [("stanby", "standby"), ("preempted", "reservations preempted")])
+def test_comparison_with_a_misspelled_or_incomplete_name_raises(sense: object, name: str, guess: str) -> None:
+    with pytest.raises(UserError, match=f"did you mean {guess}"):
+        assert sense != name
+
+
+@on_reply_and_exception
+def test_sense_prints_its_code_and_has_its_fields(sense: Sense) -> None:
+    copy = pickle.loads(pickle.dumps(sense))  # noqa: S301 (the test's own data)
+    assert (f"{copy}", repr(copy)) == ("2/04/0B", "'NOT READY, standby (2/04/0B)'")
+    assert (copy.key, copy.asc, copy.ascq, copy.raw) == (2, 4, 0xB, STANDBY)
+    assert copy in {"2/04/0B"}
+
+
+def test_sense_of_an_exception_is_still_bytes_for_pyscsi_scripts() -> None:
+    sense = CheckCondition(STANDBY).sense
+    assert (bytes(sense), sense[12:14].hex(), len(sense)) == (STANDBY, "040b", 18)

@@ -25,6 +25,7 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut, encode_claim
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from storage_model.standards.scsi_persistent_reservation import Capabilities, FullStatus, TransportId
 
 
 @pytest.mark.parametrize(
@@ -68,6 +69,46 @@ def test_persistent_reserve_out_encodes_cdb_and_parameter_list() -> None:
     )
     assert command.cdb.hex() == "5f040300000000001800"
     assert command.dataout.hex() == "00000000000000110000000000000022" + "00000000" + "01000000"
+
+
+def test_persistent_reserve_out_registers_further_initiator_ports() -> None:
+    other = ITNexus("iqn.2026-11.org.example:b", bytes.fromhex("800000000001"))
+    command = PersistentReserveOut(service_action_reservation_key=0x22, all_tg_pt=1, spec_i_pt=[other])
+    header = bytes.fromhex("0000000000000000 0000000000000022 00000000 0c 000000 00000030 45 00 002c")  # SPC-4 6.16.3
+    assert command.dataout == header + b"iqn.2026-11.org.example:b,i,0x800000000001\0\0"
+    assert command.cdb.hex() == "5f000000000000004c00"
+
+
+@pytest.mark.parametrize("field", ["reservation_key", "pr_type", "scope", "aptpl", "service_action"])
+def test_value_that_does_not_fit_raises_overflow_error_with_its_field(field: str) -> None:
+    arguments: dict[str, Any] = {field: 1 << 64}
+    with pytest.raises(OverflowError, match=f"^{field}="):
+        PersistentReserveOut(**arguments)
+
+
+def test_full_status_has_a_registrant_of_any_transport() -> None:
+    command = PersistentReserveIn(service_action=PERSISTENT_RESERVE_IN.serviceaction.READ_FULL_STATUS)
+    iscsi = (
+        bytes.fromhex("00000000000000aa 00000000 01 05 00000000 0003 00000018 05 00 0014") + b"iqn.2026-11.org:abc\0"
+    )
+    sas_id = "060000005000c50000000001" + "00" * 12  # SPC-4 7.6.4.7
+    sas = bytes.fromhex("00000000000000bb 00000000 02 00 00000000 0000 00000018" + sas_id)
+    command.datain[:104] = bytes.fromhex("00000009 00000060") + iscsi + sas
+    command.unmarshall()
+    assert command.result["full_status"] == [
+        FullStatus(0xAA, TransportId("iqn.2026-11.org:abc", None), 3, holder=True, type_code=5),
+        FullStatus(0xBB, TransportId(sas_id, None), 0, all_target_ports=True),
+    ]
+
+
+def test_capabilities_are_decoded_bit_by_bit() -> None:
+    def decode(data: str) -> Capabilities:
+        return PersistentReserveIn.unmarshall_datain(bytes.fromhex(data), 2)["capabilities"]
+
+    # SPC-4 tables 207 and 209
+    assert decode("0008 14 81 22 01 0000") == Capabilities(True, False, True, False, True, frozenset({1, 5, 8}))
+    assert decode("0008 09 00 ea 01 0000") == Capabilities(False, True, False, True, False, frozenset())
+    assert decode("0008 18 80 c8 00 0000") == Capabilities(True, True, False, False, False, frozenset({3, 6, 7}))
 
 
 def test_pair_control_in_encodes_its_cdb_and_decodes_the_status() -> None:

@@ -1,10 +1,14 @@
 """The names that ``pairvol.testing`` exports. [IO]"""
 
-from collections.abc import Callable
-from typing import TypeAlias
-
 from initiator_shim.device import CheckCondition, Device, Reply, ReservationConflict, ScsiStatusError
-from initiator_shim.initiator.session_errors import CommandTimeout, LoginRefused, SessionError, SessionLost
+from initiator_shim.disk_replies import BlockLimits, Capacity, InquiryData, LbaStatus, Provisioning, Reservation
+from initiator_shim.initiator.session_errors import (
+    CommandTimeout,
+    LoginRefused,
+    MalformedReply,
+    SessionError,
+    SessionLost,
+)
 from initiator_shim.pyscsi_commands import (
     PairControlInCommand,
     PairControlOutCommand,
@@ -15,15 +19,23 @@ from initiator_shim.pyscsi_commands import (
     Reserve6,
     Reserve10,
 )
+from pairvol._factories import ActiveActivePairFactory, ArrayFactory, ArrayPairFactory
 from pairvol._start import start_array
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus
+from storage_model.reservations.persistent import ReservationType
 from storage_model.standards.iscsi_codes import LoginStatus
 from storage_model.standards.iscsi_pdu import DataOutPdu, LoginRequestPdu, Pdu, ScsiCommandPdu
+from storage_model.standards.scsi_cdb import PrInAction, PrOutAction
+from storage_model.standards.scsi_log import TOTAL_UNCORRECTED_ERRORS, LogPage
+from storage_model.standards.scsi_mode import ModeField, ModePage
+from storage_model.standards.scsi_pages import Association, Designator, DesignatorType, VpdPage
+from storage_model.standards.scsi_persistent_reservation import Capabilities, FullStatus
 from storage_model.standards.scsi_sense import Sense, SenseKey
+from storage_model.standards.scsi_target_port_groups import AccessState, TargetPortGroup
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
 from target.emulator.checks.results import SessionRecord, Violation
 from target.iscsi.request_history import RequestRecord
@@ -34,21 +46,38 @@ from target.testing.site import Site
 from target.testing.sites import ActiveActivePair, ArrayPair
 
 __all__ = [
+    "TOTAL_UNCORRECTED_ERRORS",
+    "AccessState",
     "ActiveActivePair",
+    "ActiveActivePairFactory",
     "ArrayFactory",
     "ArrayPair",
+    "ArrayPairFactory",
+    "Association",
+    "BlockLimits",
+    "Capabilities",
+    "Capacity",
     "CheckCondition",
     "CommandTimeout",
     "DataOutPdu",
+    "Designator",
+    "DesignatorType",
     "Device",
     "FenceLevel",
+    "FullStatus",
     "ITNexus",
     "InjectedFault",
+    "InquiryData",
     "IscsiArray",
+    "LbaStatus",
     "Link",
+    "LogPage",
     "LoginRefused",
     "LoginRequestPdu",
     "LoginStatus",
+    "MalformedReply",
+    "ModeField",
+    "ModePage",
     "PairControlInCommand",
     "PairControlOutCommand",
     "PairOption",
@@ -60,12 +89,17 @@ __all__ = [
     "PersistentReserveIn",
     "PersistentReserveOut",
     "Port",
+    "PrInAction",
+    "PrOutAction",
+    "Provisioning",
     "Refusal",
     "Release6",
     "Release10",
     "Reply",
     "RequestRecord",
+    "Reservation",
     "ReservationConflict",
+    "ReservationType",
     "Reserve6",
     "Reserve10",
     "ScsiCommandPdu",
@@ -78,17 +112,15 @@ __all__ = [
     "SessionRecord",
     "Site",
     "Snapshot",
+    "TargetPortGroup",
     "TaskFunction",
     "TaskFunctionResponse",
     "UnusedFaultWarning",
     "UserError",
     "Violation",
     "VolumeData",
+    "VpdPage",
     "Witness",
     "running_witness",
     "start_array",
 ]
-
-
-ArrayFactory: TypeAlias = Callable[..., IscsiArray]
-"""The type of the ``iscsi_array_factory`` fixture: a function with the signature of :func:`start_array`."""

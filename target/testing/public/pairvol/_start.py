@@ -27,7 +27,7 @@ def start_array(
     ports: int = 1,
     address: str = "127.0.0.1",
     chap: Sequence[str] | None = None,
-    login: Mapping[str, str | int | bool] | None = None,
+    login: Mapping[str, object] | None = None,
     iqn: str | None = None,
     state_dir: str | Path | None = None,
     record: bool = True,
@@ -84,7 +84,7 @@ def _as_list(values: str | Sequence[str]) -> list[str]:
     return list(values) if isinstance(values, list | tuple) else [str(values)]
 
 
-def _format_login_value(value: str | int | bool) -> str:
+def _format_login_value(value: object) -> str:
     return ("Yes" if value else "No") if isinstance(value, bool) else str(value)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from importlib import import_module
 from pathlib import Path
@@ -12,7 +12,14 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from pairvol.testing import ActiveActivePair, ArrayFactory, ArrayPair, IscsiArray
+    from pairvol.testing import (
+        ActiveActivePair,
+        ActiveActivePairFactory,
+        ArrayFactory,
+        ArrayPair,
+        ArrayPairFactory,
+        IscsiArray,
+    )
 
 
 def _import_api() -> ModuleType:
@@ -47,7 +54,7 @@ def array_pair(tmp_path: Path) -> Iterator[ArrayPair]:
 
 
 @pytest.fixture
-def array_pair_factory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., ArrayPair]]:
+def array_pair_factory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ArrayPairFactory]:
     """A function that starts two sites, with the keyword arguments of :class:`ArrayPair`. They stop after the test.
 
     Examples: ``array_pair_factory(witness=True)`` and ``array_pair_factory(fence="data")``.
@@ -65,7 +72,7 @@ def active_active_pair(tmp_path: Path) -> Iterator[ActiveActivePair]:
 
 
 @pytest.fixture
-def active_active_pair_factory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., ActiveActivePair]]:
+def active_active_pair_factory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ActiveActivePairFactory]:
     """A function that starts two sites, with the keyword arguments of :class:`ActiveActivePair`, such as ``trace``."""
     start_pair = _import_api().ActiveActivePair
     with ExitStack() as pairs:

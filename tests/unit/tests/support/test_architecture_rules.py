@@ -377,7 +377,7 @@ def test_shared_code_is_imported_only_from_support_and_harness(path: str, statem
         ("tests/conformance/scsi/test_a.py", "from pairvol.testing import Device", False),
         ("tests/conformance/scsi/test_a.py", "from initiator_shim import device", False),
         ("tests/conformance/scsi/bench.py", "import initiator_shim.disk_commands", False),
-        ("tests/conformance/iscsi/test_a.py", "from storage_model.command_builder import build", False),
+        ("tests/conformance/iscsi/test_a.py", "from initiator_shim.named_commands import build_command", False),
         ("tests/conformance/scsi/test_a.py", "from target.testing.harness.waiting import wait_until", True),
         ("tests/examples/test_a.py", "from pairvol.testing import Device", True),
     ],

@@ -1,0 +1,96 @@
+"""The requests of devices with their results, as the test saw them, for the report of a failed test. [IO]
+
+An array's own history is not enough: a shim can refuse a RESERVE that the array has granted, a reply can be lost, and
+another target keeps no history.
+"""
+
+import math
+import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+from initiator_shim.initiator.command_executor import parse_sense
+from initiator_shim.initiator.task import ScsiOutcome
+from initiator_shim.initiator.transport import IscsiSession
+from storage_model.options.address import Address
+from storage_model.requests import TASK_FUNCTIONS, RequestType, format_outcome, identify_command
+from storage_model.standards.scsi_sense import Sense
+from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
+from storage_model.volume import Buffer
+
+MAX_REQUESTS = 100_000
+
+
+@dataclass(slots=True)
+class SentRequest:
+    """A SCSI command or a task management function that was sent to ``portal``. The times are Unix times."""
+
+    time: float
+    portal: Address
+    initiator: str
+    lun: int
+    type: RequestType
+    cdb: bytes
+    outcome: str = "in progress"
+    end_time: float = math.inf
+
+
+_journals: list[deque[SentRequest]] = []
+
+
+@contextmanager
+def open_journal() -> Iterator[deque[SentRequest]]:
+    """Yield a queue that receives the requests of all devices of this process, and keeps the latest."""
+    journal: deque[SentRequest] = deque(maxlen=MAX_REQUESTS)
+    _journals.append(journal)
+    try:
+        yield journal
+    finally:
+        _journals[:] = [each for each in _journals if each is not journal]
+
+
+class JournaledSession:
+    """A command executor that adds the requests of a session to the open journals. Raises SessionError."""
+
+    def __init__(self, session: IscsiSession, portal: Address, initiator_name: str) -> None:
+        self._session = session
+        self._portal = portal
+        self._initiator_name = initiator_name
+
+    async def execute(
+        self, lun: int, cdb: bytes, data_out: Buffer = b"", data_in_length: int = 0, timeout: float = 30.0
+    ) -> ScsiOutcome:
+        with self._record(lun, identify_command(cdb), cdb) as sent:
+            outcome = await self._session.execute(lun, cdb, data_out, data_in_length, timeout)
+            sent.outcome = _describe(outcome)
+        return outcome
+
+    async def task_management(self, function: TaskFunction, lun: int, timeout: float) -> TaskFunctionResponse:
+        with self._record(lun, TASK_FUNCTIONS[function], b"") as sent:
+            response = TaskFunctionResponse(await self._session.task_management(function, lun, timeout=timeout))
+            sent.outcome = format_outcome(response, None)
+        return response
+
+    @contextmanager
+    def _record(self, lun: int, request: RequestType, cdb: bytes) -> Iterator[SentRequest]:
+        sent = SentRequest(time.time(), self._portal, self._initiator_name, lun, request, cdb)
+        for journal in _journals:
+            journal.append(sent)
+        try:
+            yield sent
+        except Exception as error:
+            sent.outcome = f"{type(error).__name__}: {error}"
+            raise
+        except BaseException:
+            sent.outcome = "cancelled by the test"
+            raise
+        finally:
+            sent.end_time = time.time()
+
+
+def _describe(outcome: ScsiOutcome) -> str:
+    if outcome.status not in list(ScsiStatus):
+        return f"status {outcome.status:02X}h"
+    return format_outcome(ScsiStatus(outcome.status), Sense(outcome.sense) if parse_sense(outcome) else None)
