@@ -18,7 +18,8 @@ from initiator_shim.relay.relay import ArbitrationNeeded, Event, LoginStarted, R
 from initiator_shim.relay.splice import SplicePipe
 from initiator_shim.tracing import ShimTrace
 from storage_model.errors import PairvolError, UserError, fix_for_listening
-from storage_model.nexus import ITNexus, normalise_name
+from storage_model.event_marks import STEP, EventMarks
+from storage_model.nexus import ITNexus, normalise_name, shorten_name
 from storage_model.options.address import Address
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
 from storage_model.process.input_throttle import InputThrottle
@@ -317,9 +318,10 @@ class ShimPortal:
         if is_repeated or decision.is_renewal or not decision.is_arbitrated:
             _log.debug("%s", text)
         elif decision.has_won:
-            _log.info("%s", text)
+            _log.info("%s", text, extra=STEP)  # the arrays log the new owner
         elif self._conflict_log.should_log(nexus.initiator_name):
-            _log.warning("%s", text)
+            brief = f"RESERVE of LUN {lun} by {shorten_name(nexus.initiator_name)}: refused: {decision.reason}"
+            _log.warning("%s", text, extra=EventMarks(brief=brief))
 
     async def _retry_withdraw(self, control: ControlSession, key: _ClaimKey, lost: Decision) -> None:
         """Resend WITHDRAW until the array confirms that it has released the reservation of a host that lost.

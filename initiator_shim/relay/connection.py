@@ -18,6 +18,7 @@ from initiator_shim.arbitration import Decision
 from initiator_shim.relay.relay import Event, LoginStarted, Relay
 from initiator_shim.relay.splice import SplicePipe
 from storage_model.errors import RemoteProtocolError
+from storage_model.event_marks import STEP
 from storage_model.nexus import normalise_name
 from storage_model.options.address import Address, is_loopback
 from storage_model.process.input_throttle import InputThrottle, lift_throttle
@@ -366,7 +367,7 @@ class RelayedConnection:
 
         if self._owner.may_log(self):
             where = "for discovery" if self.relay.is_discovery else f"to {self.relay.target_name}"
-            _log.info("%s: logged in %s", self._host_label, where)
+            _log.info("%s: logged in %s", self._host_label, where, extra=STEP)
         return True
 
     def _flush(self) -> None:

@@ -1,6 +1,9 @@
 """The log text for a change of a pair record: each changed property as ``old -> new``, then the cause."""
 
-from storage_model.pair.record import PairEpoch, PairRecord, is_handover
+from typing import NamedTuple
+
+from storage_model.nexus import shorten_name
+from storage_model.pair.record import Owner, PairEpoch, PairRecord, is_handover
 from storage_model.pair.replica_state import DataState, PairIdentity, compute_replica_state
 from storage_model.pair.states import PairState
 from storage_model.pair.tiebreak import is_p_vol_arbiter
@@ -14,33 +17,66 @@ _DATA_CAUSES = {
 }
 
 
-def describe_change(before: PairRecord, after: PairRecord, identity: PairIdentity, fault: str = "") -> str:
-    """Return a line such as ``PSUS -> COPY, epoch 2 -> 3: resync from the P-VOL``, or "" if no property changed.
+class ChangeText(NamedTuple):
+    """The texts for one change, without the name of the pair."""
+
+    full: str
+    brief: str
+    """The state, a new owner and the cause, which are the same at both arrays."""
+    is_step: bool
+    """True if only the number of the epoch has changed."""
+
+
+def describe_change(
+    before: PairRecord, after: PairRecord, identity: PairIdentity, fault: str = ""
+) -> ChangeText | None:
+    """Return a line such as ``PSUS -> COPY, epoch 2 -> 3: resync from the P-VOL``, or None if no property changed.
 
     ``fault`` is the cause of a suspension within an epoch. All other causes are derived from the records, so that both
     arrays log the same cause although only one of them received the request.
     """
     old = _properties(before, identity)
     new = _properties(after, identity)
-    changes = [f"{name} {old[name]} -> {new[name]}".lstrip() for name in old if old[name] != new[name]]
+    changes = {name: f"{name} {old[name]} -> {new[name]}".lstrip() for name in old if old[name] != new[name]}
     if not changes:
-        return ""
+        return None
 
+    cause = _find_cause(before, after, identity, fault)
+    is_step = not cause and list(changes) == ["epoch"]
+    cause = cause or "the arrays committed a new epoch"
+    full = f"{', '.join(changes.values())}: {cause}"
+
+    headlines = [changes[""]] if "" in changes else []
+    if "owner" in changes and after.committed.owner is not None:
+        headlines.append(describe_owner_change(before.committed.owner, after.committed.owner, identity.sites))
+    brief = f"{', '.join(headlines)}: {cause}" if headlines else cause
+    return ChangeText(full, brief, is_step)
+
+
+def describe_owner_change(old: Owner | None, new: Owner | None, sites: SiteNames) -> str:
+    """Return a change of the owner with short host names, such as ``owner none -> node1 at berlin``."""
+
+    def describe(owner: Owner | None) -> str:
+        return "none" if owner is None else f"{shorten_name(owner.nexus.initiator_name)} at {sites.of(owner.serial)}"
+
+    return f"owner {describe(old)} -> {describe(new)}"
+
+
+def _find_cause(before: PairRecord, after: PairRecord, identity: PairIdentity, fault: str) -> str:
+    """Return the cause of a change, or "" for a new epoch that shows no operation."""
     if before.committed != after.committed:
-        cause = _epoch_cause(before, after.committed, identity.sites)
-    elif before.state is not after.state:
+        return _epoch_cause(before, after.committed, identity.sites)
+    if before.state is not after.state:
         is_suspended = after.state is PairState.PSUE
-        cause = f"{fault or 'unknown fault'}; mirroring is suspended" if is_suspended else "the copy is complete"
-    elif before.awaits_handshake(identity.serial) and not after.awaits_handshake(identity.serial):
-        cause = f"{identity.sites.peer} has not taken over during the restart"
-    elif before.is_restoring and not after.is_restoring:
-        cause = "the resync image was restored"
-    else:
-        # Only the state of the data has changed.
-        template = _DATA_CAUSES.get(compute_replica_state(after, identity).data, "the lost blocks were rewritten")
-        cause = template.format(peer=identity.sites.peer)
+        return f"{fault or 'unknown fault'}; mirroring is suspended" if is_suspended else "the copy is complete"
+    if before.awaits_handshake(identity.serial) and not after.awaits_handshake(identity.serial):
+        return f"{identity.sites.peer} has not taken over during the restart"
+    if before.is_restoring and not after.is_restoring:
+        return "the resync image was restored"
 
-    return f"{', '.join(changes)}: {cause}"
+    # Only the state of the data has changed.
+    template = _DATA_CAUSES.get(compute_replica_state(after, identity).data, "the lost blocks were rewritten")
+    return template.format(peer=identity.sites.peer)
 
 
 def _properties(record: PairRecord, identity: PairIdentity) -> dict[str, object]:
@@ -65,7 +101,7 @@ def _epoch_cause(before: PairRecord, new: PairEpoch, sites: SiteNames) -> str:
     """Return text for the log that names the operation, such as a split or a resync, that led to the epoch ``new``.
 
     An epoch does not store its operation, so the first difference that matches names it. If this array missed epochs in
-    between, the text describes their net effect.
+    between, the text describes their net effect. It is empty if no difference matches.
     """
     old = before.committed
 
@@ -108,7 +144,7 @@ def _epoch_cause(before: PairRecord, new: PairEpoch, sites: SiteNames) -> str:
 
     # Only the arbiter is left.
     if new.state is not PairState.PAIR or new.arbiter == old.arbiter:
-        return "the arrays committed a new epoch"
+        return ""
     if is_p_vol_arbiter(new.arbiter):
         return "the witness is not usable; only the primary site will continue after a link loss"
     return "the arrays agreed on a new witness register; either array can take over"

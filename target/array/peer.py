@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import cached_property, partial
 
+from storage_model.event_marks import STEP
 from storage_model.pair.generation import Generation
 from storage_model.pair.record import SUSPENDED_STATES, with_quarantined
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole
@@ -361,7 +362,10 @@ class Peer:
     async def _start_link(self, delay_seconds: float) -> None:
         if delay_seconds:
             log.info(
-                "replication link: starting in %g s, so that %s can take over first", delay_seconds, self.sites.peer
+                "replication link: starting in %g s, so that %s can take over first",
+                delay_seconds,
+                self.sites.peer,
+                extra=STEP,
             )
             await asyncio.sleep(delay_seconds)
         await self.link.start(self._config.listen, *self._config.peer_addresses)

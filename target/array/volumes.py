@@ -17,6 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
+from storage_model.event_marks import STEP
 from storage_model.pair.states import PairRole
 from storage_model.volume import VolumeError
 from target.array.backends import Backend, backing_size_bytes
@@ -441,7 +442,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         """Start serving a staged volume, and notify hosts of the new LUN."""
         self._show_to_hosts(volume)
         self._context.storage.sanitize.resume(volume.unit)
-        log.info("volume %s: added as LUN %d", volume.name, volume.config.lun)
+        log.info("volume %s: added as LUN %d", volume.name, volume.config.lun, extra=STEP)
 
     def _warn_of_shared_wwid(self, volume: ServedVolume) -> None:
         if (profile := volume.config.device_profile) is None:
@@ -549,7 +550,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
 
         await self._context.storage.sanitize.detach(volume.unit)
         await self._close(volume)
-        log.info("volume %s: removed from LUN %d", volume.name, lun)
+        log.info("volume %s: removed from LUN %d", volume.name, lun, extra=STEP)
 
     async def _close(self, volume: ServedVolume) -> None:
         """Close a volume, in the background if its disk hangs. Its file stays locked until then."""

@@ -4,6 +4,7 @@ import logging
 from collections.abc import Callable
 
 from storage_model.errors import CheckCondition
+from storage_model.event_marks import EventMarks
 from storage_model.nexus import ITNexus, shorten_name
 from storage_model.pair.states import Refusal
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimitedLog
@@ -33,9 +34,11 @@ class CommandLog:
         self._sites = sites
         self._refusals = RateLimitedLog(log, *PRE_LOGIN_LOG_BURSTS)
 
-    def log_refusal(self, command: str, origin: str, reason: object) -> None:
+    def log_refusal(self, command: str, origin: str, reason: object, host: str = "") -> None:
+        """Log a refused command. ``host`` replaces ``origin`` in the short view of events."""
         if self._refusals.should_log(origin):
-            log.info("%s by %s: refused: %s", command, origin, reason)
+            marks = EventMarks(brief=f"{command} by {host}: refused: {reason}" if host else "")
+            log.info("%s by %s: refused: %s", command, origin, reason, extra=marks)
 
     def begin_pair_control(
         self, portal: IscsiPortal, nexus: ITNexus, unit: LogicalUnit, command: PairControlOut
@@ -49,6 +52,8 @@ class CommandLog:
         is_arbitration = _is_arbitration(unit, command)
         label = _describe_arbitration(unit, command) if is_arbitration else _describe_pair_control(unit, command)
         level = logging.DEBUG if is_arbitration else logging.INFO
+        # A shim logs in with the CHAP account of its host.
+        host = shorten_name(session.chap_user) if is_arbitration and session is not None else ""
 
         def log_outcome(error: BaseException | str | None) -> None:
             if error is None:
@@ -58,9 +63,9 @@ class CommandLog:
                 reason = str(error) if refusal is None else refusal.describe(self._sites)
                 if is_arbitration:
                     reason += _describe_owner(unit)
-                self.log_refusal(label, origin, reason)
+                self.log_refusal(label, origin, reason, host)
             else:
-                self.log_refusal(label, origin, str(error) or "aborted before its outcome was known")
+                self.log_refusal(label, origin, str(error) or "aborted before its outcome was known", host)
 
         return log_outcome
 

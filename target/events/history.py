@@ -8,8 +8,8 @@ An event is written at once, so it survives a crash of the process. Appends are 
 compete with the metadata commits of the failover that it records.
 
 The log already has each state change with its cause, so every line of ``RECORDED_LOGGERS`` at level INFO or higher is
-an event, whatever ``--log-level`` is. If a process runs several arrays, a context variable selects the history: the
-tasks and callbacks of an array inherit it from :meth:`EventHistory.open`.
+an event, whatever ``--log-level`` is. If a process runs several arrays, the running event loop selects the history. If
+they share a loop, a context variable does, which their tasks and callbacks inherit from :meth:`EventHistory.open`.
 """
 
 import asyncio
@@ -21,14 +21,16 @@ import threading
 import time
 import zlib
 from collections import Counter
-from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from itertools import islice, takewhile
 from pathlib import Path
+from typing import Any
 
+from storage_model.event_marks import EventMarks
 from storage_model.process.version import VERSION
-from target.api.commands.events import Event, make_printable
+from target.api.commands.events import Event
 
 _WITHOUT_DIGITS = str.maketrans("", "", "0123456789")
 
@@ -240,10 +242,13 @@ class EventHistory:
         """The site name for new events."""
         self.local = EventLog()
         self.peer_copy = EventLog()
+        self.loop: asyncio.AbstractEventLoop | None = None
+        """The event loop of the array, once the history is open."""
 
     def open(self, state_dir: Path | None, site: str) -> None:
         """Load the stored events, record the start, and record the log lines of this task and its children."""
         self.site = site
+        self.loop = _find_running_loop()
         if state_dir is not None:
             self.local = EventLog(state_dir / "events.jsonl")
             self.peer_copy = EventLog(state_dir / "peer-events.jsonl")
@@ -283,17 +288,42 @@ class EventHistory:
         """Return the latest ``count`` events of both sites, oldest first."""
         return select_events(self.local.list_latest(count) + self.peer_copy.list_latest(count))[-count:]
 
-    def record(self, level: int, category: str, template: str, text: str, subject: str = "") -> None:
-        """Add an event. ``template`` is the part of ``text`` that is the same for all events of its kind."""
-        kind = _make_kind(category, template)
-        level_name = logging.getLevelName(min(level, logging.ERROR)).lower()
-        event_id = os.urandom(8).hex()
-        text = make_printable(text)
-        subject = make_printable(subject)
-        self.local.add(Event(event_id, time.time(), self.site, level_name, category, kind, text, subject))
+    def record(self, level: int, category: str, template: str, text: str) -> None:
+        """Add an event that is not logged. ``template`` is the part of ``text`` that all events of its kind share."""
+        self.local.add(_build_event(time.time(), self.site, level, category, template, text, {}))
 
     def _record_lifecycle(self, level: int, what: str, detail: str) -> None:
         self.record(level, "array", what, f"{what}: {detail}")
+
+
+def make_event(record: logging.LogRecord, site: str) -> Event:
+    """Return the event for a log line of ``site``, with the marks that the logging call gave as ``extra``."""
+    category = record.name.rpartition(".")[2]
+    marks = {name: getattr(record, name) for name in EventMarks.__annotations__ if hasattr(record, name)}
+    return _build_event(record.created, site, record.levelno, category, str(record.msg), record.getMessage(), marks)
+
+
+def get_current_site() -> str:
+    """Return the site name of the history to which a line that is logged here and now belongs, or ""."""
+    history = _handler.find_current()
+    return "" if history is None else history.site
+
+
+def _build_event(
+    when: float, site: str, level: int, category: str, template: str, text: str, marks: Mapping[str, Any]
+) -> Event:
+    level_name = logging.getLevelName(min(level, logging.ERROR)).lower()
+    kind = _make_kind(category, template)
+    event = Event(os.urandom(8).hex(), when, site, level_name, category, kind, text, **marks)
+    event.validate()
+    return event
+
+
+def _find_running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
 
 
 def _make_kind(category: str, template: str) -> str:
@@ -330,14 +360,16 @@ class _HistoryHandler(logging.Handler):
                     logger.setLevel(self._raised_loggers.pop(logger, logger.level))
             return True
 
+    def find_current(self) -> EventHistory | None:
+        """Return the history of the only array that the caller can belong to, or else that of its context."""
+        loop = _find_running_loop()  # None in a worker thread, which has no context either
+        candidates = [each for each in self._histories if loop is None or each.loop is loop]
+        return candidates[0] if len(candidates) == 1 else _current.get()
+
     def emit(self, record: logging.LogRecord) -> None:
-        histories = self._histories
-        history = histories[0] if len(histories) == 1 else _current.get()  # worker threads have no context
-        if history is not None:
-            category = record.name.rpartition(".")[2]
-            subject = getattr(record, "subject", "")  # from the argument "extra" of the logging call
+        if (history := self.find_current()) is not None:
             try:
-                history.record(record.levelno, category, str(record.msg), record.getMessage(), subject)
+                history.local.add(make_event(record, history.site))
             except Exception:  # as in every log handler, an error must not reach the caller
                 self.handleError(record)
 

@@ -11,6 +11,7 @@ from itertools import count
 from time import monotonic, time
 from typing import Any, Final, Protocol, TypeVar, cast
 
+from storage_model.event_marks import STEP
 from storage_model.nexus import ITNexus, normalise_name
 from storage_model.options.address import format_address
 from storage_model.process.input_throttle import lift_throttle
@@ -344,10 +345,16 @@ class PortalConnection(asyncio.BufferedProtocol):
         return self._connection.mask
 
     @property
+    def chap_user(self) -> str:
+        """The account with which the initiator has logged in, or ""."""
+        assert self._connection is not None
+        return self._connection.chap_user or ""
+
+    @property
     def origin(self) -> str:
         """The local user, or the initiator with its CHAP user and address, for the record of an operator's command."""
         assert self._connection is not None
-        account = f" as {user}" if (user := self._connection.chap_user) else ""
+        account = f" as {self.chap_user}" if self.chap_user else ""
         return self.local_user or f"{self._connection.initiator_name}{account} from {self.host}"
 
     def get_buffer(self, sizehint: int) -> memoryview:
@@ -878,7 +885,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         if event.nexus is None:
             connection.accept_login(sessions.new_tsih())
             if self._should_log_session():
-                log.info("%s: logged in for discovery, portal group %d", self._name, self.portal_group_tag)
+                log.info("%s: logged in for discovery, portal group %d", self._name, self.portal_group_tag, extra=STEP)
         else:
             self._session = (key, event.nexus)
             lift_throttle(self._transport)
@@ -911,6 +918,7 @@ class PortalConnection(asyncio.BufferedProtocol):
             nexus.initiator_port_name,
             self.portal_group_tag,
             " and ".join(name for name, is_used in used.items() if is_used) or "none",
+            extra=STEP,
         )
 
     def _on_logout(self, event: LogoutReceived) -> None:
@@ -948,7 +956,7 @@ class PortalConnection(asyncio.BufferedProtocol):
             level = logging.INFO if event.is_expected else logging.WARNING
             log.log(level, "%s: connection dropped: %s", self._name, event.reason)
         elif not event.reason and self._should_log_session():
-            log.info("%s: connection closed", self._name)
+            log.info("%s: connection closed", self._name, extra=STEP)
 
     def _on_pdu_rejected(self, event: PduRejected) -> None:
         if self._portal.can_log(self):

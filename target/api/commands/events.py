@@ -30,6 +30,15 @@ class Event(Message, frozen=True):
     text: str
     subject: str = ""
     """If the event is the completion of a command, the name of its volume, host or other object."""
+    is_step: bool = False
+    """True if the event is only a part of something that has an event of its own. The short view omits it."""
+    job: str = ""
+    """An opaque key that is equal for the start and the end of a command."""
+    object_type: str = ""
+    object_name: str = ""
+    """The object, such as a pair, of a change that several objects can share. ``brief`` then does not name it."""
+    brief: str = ""
+    """The text for the short view, if it differs. It is equal for all reports of one change."""
 
     def as_json(self) -> dict[str, Any]:
         return asdict(self)  # faster than the general conversion, because a command can return thousands of events

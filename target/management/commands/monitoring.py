@@ -16,7 +16,7 @@ from target.management.execution.context import Context, handles, step
 COPY_INTERVAL_SECONDS = 2.0
 """How often an array fetches its peer's new events. If a site is lost, the copy lacks the events of this period."""
 _PAGE_EVENTS = 100  # RPC frames bypass the link's scheduler, so they must be small
-_EVENT_OVERHEAD_BYTES = 256  # the JSON of an event without its text
+_EVENT_OVERHEAD_BYTES = 352  # the JSON of an event without its texts
 
 
 @handles(EVENTS)
@@ -67,7 +67,8 @@ def _count_excess(events: list[Event]) -> int:
     """Return the number of oldest events that do not fit into a reply."""
     free_bytes = MAX_REPLY_BYTES
     for index in reversed(range(len(events))):
-        text = events[index].text
+        event = events[index]
+        text = event.text + event.brief + event.object_name + event.subject
         free_bytes -= _EVENT_OVERHEAD_BYTES + len(text) * (2 if text.isascii() else 12)  # with JSON's escapes
         if free_bytes < 0:
             return index + 1

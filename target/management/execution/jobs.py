@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import os
 import time
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
@@ -27,6 +28,7 @@ class Job:
     progress: Progress | None = None
     cancelled_by: str | None = None
     task: "asyncio.Task[object] | None" = None
+    id: str = field(default_factory=lambda: os.urandom(8).hex())
     _protection: int = 0
 
     def cancel(self, origin: str) -> None:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from storage_model.errors import ErrorCode, NotConfirmed, PairvolError, UnknownName, UserError
+from storage_model.event_marks import STEP, EventMarks
 from storage_model.volume import VolumeError
 from target.api.command import DRY_RUN
 from target.api.commands.events import make_printable
@@ -83,7 +84,8 @@ class RunningCommand:
             except Exception as error:  # the client must not wait forever
                 self.error = _describe_bug(error)
         elif (origin := self.job.cancelled_by) is not None:
-            log.info("%s by %s: cancelled by %s", self.job.command, self.job.origin, origin)
+            marks = EventMarks(job=self.job.id)
+            log.info("%s by %s: cancelled by %s", self.job.command, self.job.origin, origin, extra=marks)
             fix = "repeat the command to complete it"
             self.error = UserError(f"cancelled by {origin}", fix=fix, code=ErrorCode.CANCELLED)
         else:
@@ -265,7 +267,8 @@ class ManagementService:
 
     async def _run_job(self, command: Operation, context: Context, arguments: JsonObject) -> JsonObject:
         if _may_change(command, arguments):
-            log.info("%s by %s: started", context.job.command, context.origin)
+            marks = EventMarks(job=context.job.id, is_step=True)
+            log.info("%s by %s: started", context.job.command, context.origin, extra=marks)
         with nullcontext() if command.is_read_only else self._jobs.listing(context.job):
             return await self._run(command.name, command, context, arguments)
 
@@ -276,14 +279,16 @@ class ManagementService:
         level = logging.INFO if _may_change(command, arguments) else logging.DEBUG
         label = describe_command(name, arguments)
         commands = self.load_handlers().commands
+        marks = EventMarks(job=context.job.id)
         if name not in commands:
             label = f"step {label} of a command"
+            marks = STEP  # the peer logs the outcome of the command
 
         try:
             result = await command.execute(context, arguments)
         except (PairvolError, VolumeError, OSError) as error:
             outcome = "refused" if isinstance(error, NotConfirmed) else "failed"
-            log.log(level, "%s by %s: %s: %s", label, context.origin, outcome, make_printable(str(error)))
+            log.log(level, "%s by %s: %s: %s", label, context.origin, outcome, make_printable(str(error)), extra=marks)
             if isinstance(error, UnknownName) and name in commands:
                 from target.management.commands.other_site import find_at_peer  # see import_deferred_modules
 
@@ -294,11 +299,11 @@ class ManagementService:
             raise UserError.of(error) from None
         except Exception as error:  # a bug in a command must not stop the array
             failure = _describe_bug(error)
-            log.error("%s by %s: %s", label, context.origin, failure.problem)
+            log.error("%s by %s: %s", label, context.origin, failure.problem, extra=marks)
             log.debug("%s", label, exc_info=error)
             raise failure from None
 
-        log.log(level, "%s by %s: completed", label, context.origin, extra={"subject": get_subject(arguments)})
+        log.log(level, "%s by %s: completed", label, context.origin, extra=marks | {"subject": get_subject(arguments)})
         return result
 
     async def execute_call(self, connection: RpcConnection, method: str, message: JsonObject) -> JsonObject:

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
+from storage_model.event_marks import STEP
 from storage_model.options.address import Address
 from target.configuration.config import ArrayConfig
 from target.management.commands.monitoring import fetch_peer_report
@@ -33,7 +34,7 @@ async def serving_web_ui(context: Context) -> AsyncIterator[None]:
 
             web = WebServer(context.array, config.web.peer_url, partial(fetch_peer_report, context))
             server.push_async_callback(web.stop)
-            log.info("web UI: listening at %s", await web.start(config.web.address))
+            log.info("web UI: listening at %s", await web.start(config.web.address), extra=STEP)
         served = wanted
 
     async with server:

@@ -18,6 +18,7 @@ from asyncio import create_task
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 
+from storage_model.event_marks import STEP
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairRefused, Restart
 from storage_model.pair.replacement import can_rebuild_peer
@@ -367,7 +368,9 @@ class AutoResync:
         """Request one resync of a pair or of its whole group. Return the refusal, or None on success."""
         pair = self._pairs[name]
         request = _make_request(pair.replica, group)
-        log.info("pair %s: starting automatic resync: at most one replica was written since the suspension", name)
+        log.info(
+            "pair %s: starting automatic resync: at most one replica was written since the suspension", name, extra=STEP
+        )
 
         try:
             await self._requests.request(

@@ -6,6 +6,7 @@ This is the recovery phase of the two-phase commit in ``target.replication.contr
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 
+from storage_model.event_marks import STEP
 from storage_model.pair.agreement import epoch_to_adopt, in_doubt_proposals, plan_catch_up
 from storage_model.pair.record import PairRefused
 from storage_model.protocol.hello_frames import AdvertisedPair
@@ -72,6 +73,7 @@ class Reconnection:
                 ", ".join(missing),
                 self._replicas.sites.peer,
                 f"all pairs of group {self._group_name} stay" if is_blocked and len(names) > 1 else "it stays",
+                extra=STEP,
             )
 
         if is_blocked:

@@ -17,6 +17,7 @@ from dataclasses import replace
 from typing import Any
 
 from storage_model.errors import LocalProtocolError
+from storage_model.event_marks import STEP
 from storage_model.pair.agreement import EpochsByPair, ProposalVerdict, RecordsByPair, can_prepare, evaluate_proposal
 from storage_model.pair.record import (
     MIRRORED_STATES,
@@ -242,7 +243,7 @@ class Votes:
                 self._replicas.send_status()
 
         if group := next(iter(epochs.values())).group:
-            log.info("group %s: committed atomically: %s", group, ", ".join(epochs))
+            log.info("group %s: committed atomically: %s", group, ", ".join(epochs), extra=STEP)
         for name, pair in pairs.items():
             pair.on_epoch_applied(epochs[name])
 

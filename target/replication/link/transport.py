@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from storage_model.errors import RemoteProtocolError
+from storage_model.event_marks import STEP, EventMarks
 from storage_model.options.address import Address, format_address, is_loopback
 from storage_model.pair.generation import Generation
 from storage_model.pair.timeouts import (
@@ -268,7 +269,7 @@ class LinkTransport:
         if self._server is not None:
             await self._server.accept()
         else:
-            log.info("connecting to %s at %s:%d", self._peer_name, *peers[0])
+            log.info("connecting to %s at %s:%d", self._peer_name, *peers[0], extra=STEP)
             self._dialer = asyncio.create_task(self._dial())
 
     async def listen(self, address: tuple[str, int]) -> None:
@@ -590,7 +591,7 @@ class LinkTransport:
         self.down_reason = ""
         self._rejections.reasons.clear()
         self.probe.on_link_changed(is_up=True)
-        log.info("link to %s is up", self._peer_name)
+        log.info("link to %s is up", self._peer_name, extra=EventMarks(brief="the link between the sites is up"))
 
         pairs = self._get_pairs()
         # If pairs have changed since this array sent its HELLO, advertise all pairs of their groups again.

@@ -3,6 +3,8 @@
 import logging
 from typing import TYPE_CHECKING
 
+from storage_model.event_marks import EventMarks
+from storage_model.pair.change_log import describe_owner_change
 from storage_model.pair.record import Owner
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairState
@@ -74,5 +76,8 @@ def set_reserve_holder(replica: "Replica", holder: Owner | None) -> None:
         replica.owner.set_reserve_holder(holder)
         cause = "a host won the quorum volume" if holder else "the reservation was released or has expired"
         old, new = ("none" if each is None else each.describe(replica.sites) for each in (before, holder))
-        log.info("pair %s: owner %s -> %s: %s", replica.identity.name, old, new, cause)
+        name = replica.identity.name
+        brief = f"{describe_owner_change(before, holder, replica.sites)}: {cause}"
+        marks = EventMarks(object_type="pair", object_name=name, brief=brief)
+        log.info("pair %s: owner %s -> %s: %s", name, old, new, cause, extra=marks)
         replica.hooks.on_changed(replica)

@@ -20,6 +20,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, replace
 from typing import Protocol
 
+from storage_model.event_marks import EventMarks
 from storage_model.nexus import ITNexus
 from storage_model.pair.agreement import RecordsByPair
 from storage_model.pair.change_log import describe_change
@@ -298,7 +299,9 @@ class Replica:
             self.disk_health.set_fault()  # a swap has promoted a suspended S-VOL, so hand the P-VOL back
 
         if change := describe_change(before, record, self.identity, fault):
-            log.log(logging.WARNING if fault else logging.INFO, "pair %s: %s", self.identity.name, change)
+            name = self.identity.name
+            marks = EventMarks(object_type="pair", object_name=name, brief=change.brief, is_step=change.is_step)
+            log.log(logging.WARNING if fault else logging.INFO, "pair %s: %s", name, change.full, extra=marks)
 
         if (before.committed, before.state) != (record.committed, record.state):
             self.hooks.on_changed(self)

@@ -27,6 +27,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TypeVar
 
+from storage_model.event_marks import STEP
 from storage_model.pair.digests import BLOCK_BYTES, DIGEST_BYTES, SPAN_REGIONS
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState
@@ -147,6 +148,7 @@ class CopyTask:
             "pair %s: comparing %d dirty regions by checksum; only differing blocks are copied",
             replica.identity.name,
             len(replica.dirty),
+            extra=STEP,
         )
         epoch = replica.record.committed.epoch
         await self._flush()

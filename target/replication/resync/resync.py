@@ -5,6 +5,7 @@ from asyncio import Task, create_task
 from collections.abc import Callable
 
 from storage_model.errors import RemoteProtocolError
+from storage_model.event_marks import EventMarks
 from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.pair.record import MIRRORED_STATES, PairEpoch
 from storage_model.pair.states import PairRole, PairState, Side
@@ -196,7 +197,8 @@ class Resync:
         finally:
             summary = copy.progress.summary(replica.copy.throttle.clock())
             left = f"; {len(replica.dirty)} of {differing} regions are still out of sync" if len(replica.dirty) else ""
-            log.info("pair %s: copy ended: %s%s", replica.identity.name, summary, left)
+            marks = EventMarks(is_step=not left)  # a complete copy changes the state of the pair
+            log.info("pair %s: copy ended: %s%s", replica.identity.name, summary, left, extra=marks)
 
         # Report a suspension now. Otherwise the peer would show COPY until a host writes.
         if replica.state is PairState.PSUE:

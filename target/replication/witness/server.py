@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from storage_model.errors import UserError
+from storage_model.event_marks import STEP
 from storage_model.formats import decode_json, encode_json
 from storage_model.options.address import Address
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
@@ -167,7 +168,7 @@ class WitnessServer:
         if self._credentials is not None and not _is_secret(token, self._credentials.session_token):
             raise RequestError("invalid auth token: the client has not logged in", Code.UNAUTHENTICATED)
         if client.admit() and self._array_log.should_log(client.host):
-            log.info("client %s: connected", client.host)
+            log.info("client %s: connected", client.host, extra=STEP)
 
     async def _execute(self, client: Client, call: str, request: object) -> Document:
         async with self._exclusive_access():
@@ -179,7 +180,7 @@ class WitnessServer:
         if created and self._array_log.should_log(client.host):  # an enrolment, or the result of a tiebreak
             key, value = (each[:100].decode(errors="replace") for each in (created[0], changes[created[0]]))
             others = f", and {len(created) - 1} more keys" if created[1:] else ""
-            log.info("client %s: created %r = %r%s", client.host, key, value, others)
+            log.info("client %s: created %r = %r%s", client.host, key, value, others, extra=STEP)
         return response
 
     @asynccontextmanager

@@ -12,6 +12,7 @@ from http import HTTPStatus
 from pathlib import Path
 
 from storage_model.errors import ErrorCode, UserError
+from storage_model.event_marks import STEP
 from storage_model.formats import decode_json, encode_json
 from target.api.progress import Progress
 from target.api.protocol import (
@@ -69,7 +70,7 @@ class ApiServer:
         await self._remote.follow(self._array.sockets, Purpose.API, None if settings is None else settings.listen)
         if settings is not None and settings != self._settings:
             self._tls = create_context(is_server=True, own=settings.key_pair)
-            log.info("API: serving https://%s", settings.listen)
+            log.info("API: serving https://%s", settings.listen, extra=STEP)
         self._settings = settings
 
     async def listen_on_admin_socket(self, path: Path) -> None:

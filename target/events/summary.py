@@ -1,0 +1,93 @@
+"""The short view of events: one line for each thing that happened.
+
+The view omits steps, and merges the reports of one change from both sites and from several pairs. It relies on the
+marks of the logging calls (``storage_model.event_marks``), and so shows an event without marks in full.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from target.api.commands.events import Event
+
+MERGE_SECONDS = 2.0
+"""The longest time between two reports of one change. If the sites' clocks differ by more, each site has its line."""
+
+
+def summarize(events: Sequence[Event]) -> list[Event]:
+    """Return the short view of ``events``, which are ordered by time.
+
+    A merged event has the time and the ID of its first report, and its sites as ``a, b``.
+    """
+    return [_merge(reports) for reports in _group(events)]
+
+
+class LiveSummary:
+    """The short view of events that arrive in batches.
+
+    A line is held back for one batch, because the other site's report or the end of a command may be in the next one.
+    """
+
+    def __init__(self) -> None:
+        self._held: list[Event] = []
+
+    def add(self, events: Sequence[Event]) -> list[Event]:
+        """Take the next batch, which may be empty, and return the lines that are now due."""
+        held_ids = {event.id for event in self._held}
+        lines = _group(sorted([*self._held, *events], key=lambda event: event.time))
+
+        # A new line that precedes a held one is due as well, to keep the order.
+        due_count = 0
+        for count, reports in enumerate(lines, 1):
+            if any(event.id in held_ids for event in reports):
+                due_count = count
+
+        self._held = [event for reports in lines[due_count:] for event in reports]
+        return [_merge(reports) for reports in lines[:due_count]]
+
+
+def _omit_steps(events: Sequence[Event]) -> Iterator[Event]:
+    """Yield the events that are not steps. The start of a command is a step only once the command has ended."""
+    ended_jobs = {event.job for event in events if not event.is_step}
+    for event in events:
+        is_running = bool(event.job) and event.job not in ended_jobs
+        if not event.is_step or is_running or event.level != "info":
+            yield event
+
+
+def _group(events: Sequence[Event]) -> list[list[Event]]:
+    """Return the reports that belong to each line of the view."""
+    lines: list[list[Event]] = []
+    latest_lines: dict[tuple[str, str], int] = {}  # the index of the latest line of each site and object
+    first_recent = 0  # the index of the first line that is recent enough for a merge
+
+    for event in _omit_steps(events):
+        while first_recent < len(lines) and event.time - lines[first_recent][0].time > MERGE_SECONDS:
+            first_recent += 1
+
+        # An event joins no line up to the previous one of its site and object. Their changes thus stay in order, and
+        # a change that happens twice has two lines.
+        source = event.site, event.object_name
+        candidates = range(max(first_recent, latest_lines.get(source, -1) + 1), len(lines))
+        index = next((each for each in candidates if _identify(lines[each][0]) == _identify(event)), len(lines))
+        if index == len(lines):
+            lines.append([])
+        lines[index].append(event)
+        latest_lines[source] = index
+
+    return lines
+
+
+def _identify(event: Event) -> tuple[str, ...]:
+    """Return a key that is equal for all reports of one change."""
+    return event.level, event.job, event.object_type, event.brief or event.text
+
+
+def _merge(reports: Sequence[Event]) -> Event:
+    first = reports[0]
+    sites = ", ".join(sorted({event.site for event in reports if event.site}))
+
+    text = first.brief or first.text
+    if first.object_type:
+        names = ", ".join(sorted({event.object_name for event in reports}))
+        text = f"{first.object_type} {names}: {text}"
+    return replace(first, site=sites, text=text, object_type="", object_name="", brief="")
