@@ -284,9 +284,9 @@ class Array:
         Call :meth:`stop` next. It releases the files and threads, but leaves no record of a clean shutdown.
         """
         self._has_crashed = True
+        self.history.crash()
         self.portal.abort()
         await self.remote.crash()
-        await self.history.close(has_crashed=True)
 
     async def prepare_stop(self, report: Callable[[str], None]) -> None:
         """Move hosts and groups to the peer as far as possible, and keep serving. Only :meth:`stop` may follow.

@@ -244,6 +244,7 @@ class EventHistory:
         self.peer_copy = EventLog()
         self.loop: asyncio.AbstractEventLoop | None = None
         """The event loop of the array, once the history is open."""
+        self.has_crashed = False
 
     def open(self, state_dir: Path | None, site: str) -> None:
         """Load the stored events, record the start, and record the log lines of this task and its children."""
@@ -265,17 +266,24 @@ class EventHistory:
         """Record the log lines of the current task, and of the tasks that it creates from now on, in this history."""
         _current.set(self)
 
-    async def close(self, start_error: BaseException | None = None, *, has_crashed: bool = False) -> None:
-        """Record the end of the run, and wait briefly for the files. Does nothing unless the history is open.
+    def crash(self) -> None:
+        """Record nothing more, so that the next start reports an unclean shutdown. For tests.
 
-        With ``has_crashed`` nothing is recorded, so the next start reports an unclean shutdown.
+        A killed process is silent. Until :meth:`close`, the array therefore logs only errors.
         """
+        self.has_crashed = True
+        self.local.close()
+        self.peer_copy.close()
+        self.make_current()
+
+    async def close(self, start_error: BaseException | None = None) -> None:
+        """Record the end of the run, and wait briefly for the files. Does nothing unless the history is open."""
         if not _handler.detach(self):
             return
 
         if start_error is not None:
             self._record_lifecycle(logging.ERROR, _START_FAILED, str(start_error) or type(start_error).__name__)
-        elif not has_crashed:
+        else:
             self._record_lifecycle(logging.INFO, _STOPPED, "clean shutdown")
 
         self.local.close()
@@ -344,6 +352,7 @@ class _HistoryHandler(logging.Handler):
             self._histories += (history,)
             for logger in map(logging.getLogger, RECORDED_LOGGERS):
                 logger.addHandler(self)
+                logger.addFilter(self._should_log)
                 if not logger.isEnabledFor(logging.INFO):
                     self._raised_loggers[logger] = logger.level
                     logger.setLevel(logging.INFO)
@@ -357,6 +366,7 @@ class _HistoryHandler(logging.Handler):
             if not self._histories:
                 for logger in map(logging.getLogger, RECORDED_LOGGERS):
                     logger.removeHandler(self)
+                    logger.removeFilter(self._should_log)
                     logger.setLevel(self._raised_loggers.pop(logger, logger.level))
             return True
 
@@ -365,6 +375,12 @@ class _HistoryHandler(logging.Handler):
         loop = _find_running_loop()  # None in a worker thread, which has no context either
         candidates = [each for each in self._histories if loop is None or each.loop is loop]
         return candidates[0] if len(candidates) == 1 else _current.get()
+
+    def _should_log(self, record: logging.LogRecord) -> bool:
+        """Return False for a line with which a crashed array would report the release of its resources."""
+        history = self.find_current()
+        is_silent = history is not None and history.has_crashed and history in self._histories
+        return not is_silent or record.levelno >= logging.ERROR
 
     def emit(self, record: logging.LogRecord) -> None:
         if (history := self.find_current()) is not None:

@@ -1,5 +1,6 @@
 """One of two sites in the test process: its array, and its hosts with their shims. [IO]"""
 
+import logging
 from concurrent.futures import Future
 from contextlib import AsyncExitStack
 from dataclasses import replace
@@ -23,6 +24,8 @@ from target.emulator.control.testbed import Testbed
 from target.iscsi.trace_output import Trace
 from target.replication.control.control import PairControl
 from target.testing.array import IscsiArray, expand_host_name
+
+log = logging.getLogger("pairvol.faults")
 
 _REQUEST_TIMEOUT_SECONDS = 30.0
 _ANY_PORT = Address("127.0.0.1", 0)
@@ -62,6 +65,7 @@ class Site(IscsiArray):
             await super()._stop()
 
     async def _crash(self) -> None:
+        log.info("array: killed, as by SIGKILL")
         await self.array.crash()
         await self._stop()
 
