@@ -193,6 +193,7 @@ class Peer:
             write_now=self._try_apply_write,
             on_disk_stall=self._on_write_stalled,
             is_dispensable=self._is_dispensable,
+            is_peer_new=lambda: self.is_new,
             get_generation=lambda: self._generations.generation,
             get_pairs=lambda: tuple(map(PairControl.describe, self.controls.values())),
             add_history=self._add_history,
@@ -218,6 +219,11 @@ class Peer:
     def identity(self) -> str | None:
         """The peer's identity; None before the first contact, and ``ANY_BLANK_ARRAY`` while it is being replaced."""
         return self._peer_identity
+
+    @property
+    def is_new(self) -> bool:
+        """True until the first connection with the peer, or with the machine that has replaced it."""
+        return self._peer_identity is None or self.replacement.is_awaited
 
     @property
     def generation(self) -> Generation:
@@ -340,7 +346,8 @@ class Peer:
         """Start the hold before the first contact, and bind the link's address. Raises UserError."""
         self._failover.start()
         uses_witness = any(replica.identity.needs_arbiter for replica in self.replicas)
-        self.first_contact.start(knows_peer=self._peer_identity is not None, uses_witness=uses_witness)
+        knows_peer = self._peer_identity is not None
+        self.first_contact.start(knows_peer=knows_peer, uses_witness=uses_witness, has_pairs=bool(self.replicas))
         if waiting := [replica for replica in self.replicas if needs_handshake(replica)]:
             self.first_contact.extend(partial(wait_until_resumed, waiting))
         await self.link.listen(self._config.listen)

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from storage_model.errors import UserError, did_you_mean, fix_for_file
+from storage_model.event_marks import STEP
 from storage_model.options.address import is_loopback
 from storage_model.options.secret import MIN_SECRET_BYTES, Secret
 from storage_model.process.secret_files import check_private_key, read_secret
@@ -185,9 +186,15 @@ def load_witness(config: WitnessConfig, peer_host: str) -> WitnessClient:
     hosts = [endpoint.host for endpoint in config.endpoints]
     if all(map(is_this_machine, hosts)):
         # Accept a local witness in a single-machine test setup, and on a loopback address, which may be a tunnel.
-        if not is_this_machine(peer_host) and not any(host == "localhost" or is_loopback(host) for host in hosts):
+        if is_this_machine(peer_host):
+            log.info(
+                "witness: its addresses and the peer's are local; unless they are tunnels, this is only for tests",
+                extra=STEP,
+            )
+        elif any(host == "localhost" or is_loopback(host) for host in hosts):
+            log.warning("witness: all endpoints are local; unless they are tunnels, %s", _SAME_MACHINE_REASON)
+        else:
             return NoWitness(_SAME_MACHINE_REASON)
-        log.warning("witness: all endpoints are local; unless they are tunnels, %s", _SAME_MACHINE_REASON)
 
     tls, password = load_witness_credentials(config)
     from target.replication.witness.etcd import Etcd  # imported lazily, because aiohttp is slow to import

@@ -1,6 +1,7 @@
 """The events for changes of the health level. [IO]"""
 
 import logging
+from collections.abc import Collection
 
 from target.api.health_report import Health, Kind, Level
 from target.events.history import EventHistory
@@ -29,9 +30,16 @@ class HealthEvents:
         self._title = Level.HEALTHY.label
         self._transient_since: float | None = None
 
-    def record(self, health: Health, now: float) -> None:
-        """Compare ``health`` with the last event. Call this periodically, with a monotonic time."""
-        if self._title == Level.HEALTHY.label and _may_be_transient(health):
+    def record(self, health: Health, now: float, *, is_peer_new: bool = False) -> None:
+        """Compare ``health`` with the last event. Call this periodically, with a monotonic time.
+
+        ``is_peer_new`` means that the peer has never connected. That alone is no event, because it follows each join.
+        """
+        was_healthy = self._title == Level.HEALTHY.label
+        if was_healthy and is_peer_new and _has_only_risks(health, {Kind.LINK_DOWN}):
+            return
+
+        if was_healthy and _has_only_risks(health, _TRANSIENT_KINDS):
             self._transient_since = self._transient_since or now
             if now - self._transient_since < TRANSIENT_SECONDS:
                 return
@@ -43,7 +51,7 @@ class HealthEvents:
             self._title = health.title
 
 
-def _may_be_transient(health: Health) -> bool:
-    """Return True if a running volume command can explain every risk. A failure has a finding of its own."""
+def _has_only_risks(health: Health, kinds: Collection[Kind]) -> bool:
+    """Return True if the level is AT RISK, and only because of findings of these ``kinds``."""
     risks = (each for each in health.findings if each.level is not Level.HEALTHY)
-    return health.level is Level.AT_RISK and all(each.kind in _TRANSIENT_KINDS for each in risks)
+    return health.level is Level.AT_RISK and all(each.kind in kinds for each in risks)

@@ -407,7 +407,8 @@ class HealthMonitor:
     def _check_level(self, facts: SiteFacts) -> None:
         try:
             health = self._evaluation.update(facts, self.decode_peer_facts(), self._read_statuses(facts), time.time())
-            self._level_events.record(health, time.monotonic())
+            is_peer_new = self._remote.peer is not None and self._remote.peer.is_new
+            self._level_events.record(health, time.monotonic(), is_peer_new=is_peer_new)
         except Exception:  # a bug in a finding must not end the samples, on which the peer and the verifies depend
             if not self._has_check_failed:
                 log.exception("health: the level cannot be evaluated")

@@ -101,16 +101,16 @@ class FirstContact:
             f" configured for a pair reject host I/O until {self._sites.of(self._sites.peer_serial)} is reachable"
         )
 
-    def start(self, *, knows_peer: bool, uses_witness: bool) -> None:
+    def start(self, *, knows_peer: bool, uses_witness: bool, has_pairs: bool = True) -> None:
         """Start the hold. ``knows_peer`` is True if the arrays have ever connected.
 
         Only the peer can end the hold of a new array. That of any other array also ends with :meth:`on_checked`, or
-        after ``FIRST_CONTACT_SECONDS``.
+        after ``FIRST_CONTACT_SECONDS``. Without ``has_pairs``, as after a join, the hold affects no volume.
         """
         self._has_contact = knows_peer
         if not knows_peer:
             self._set(Hold.STARTING)
-            self._tasks.add(create_task(self._expire(Hold.REQUIRED)))
+            self._tasks.add(create_task(self._expire(Hold.REQUIRED, should_warn=has_pairs)))
         else:
             self._set(Hold.RESTARTING)
             self._tasks.add(create_task(self._expire(Hold.NONE)))
@@ -169,11 +169,11 @@ class FirstContact:
         """Cancel the background tasks."""
         await self._tasks.stop()
 
-    async def _expire(self, hold: Hold) -> None:
+    async def _expire(self, hold: Hold, *, should_warn: bool = False) -> None:
         await self._sleep(FIRST_CONTACT_SECONDS)
         if self.hold.is_brief:
             self._set(hold)
-            if self.problem:
+            if should_warn:
                 log.warning("%s", self.problem)
 
     async def _consult_witness(self) -> None:

@@ -137,7 +137,7 @@ class LinkTransport:
     synchronously and return True to acknowledge it; ``on_frame`` receives all other requests and notifications.
     ``on_disk_stall`` receives the LDEV of a pair whose disk delays a peer request for too long; the timeout is shorter
     if ``is_dispensable``, which means that the peer can continue without this replica. ``get_peer_identity`` returns
-    the identity that the peer must have, if known.
+    the identity that the peer must have, if known, and ``is_peer_new`` whether the peer has never connected.
     ``get_generation`` and ``get_pairs`` supply the contents of HELLO, and ``add_history`` the fields that describe this
     array's pair records and former peers. ``on_identity_refused`` receives the authenticated peer's HELLO if either
     array refuses the identity of the other. ``on_release_announced`` receives the peer's release when the link comes
@@ -161,6 +161,7 @@ class LinkTransport:
         write_now: Callable[[Frame], bool] = lambda frame: False,
         on_disk_stall: Callable[[int], None] = lambda pair: None,
         is_dispensable: Callable[[int], bool] = lambda pair: False,
+        is_peer_new: Callable[[], bool] = lambda: False,
         get_generation: Callable[[], Generation] = Generation,
         get_pairs: Callable[[], tuple[AdvertisedPair, ...]] = tuple,
         add_history: Callable[[Hello], Hello] = lambda hello: hello,
@@ -191,6 +192,7 @@ class LinkTransport:
         self.add_history = add_history
         self.on_identity_refused = on_identity_refused
         self._on_release_announced = on_release_announced
+        self._is_peer_new = is_peer_new
         self._get_generation = get_generation
         self._get_pairs = get_pairs
 
@@ -486,8 +488,7 @@ class LinkTransport:
                     f"{format_address(peer)} cannot be reached: {describe_network_error(error, self.sites)}"
                 )
                 if not attempt:
-                    name = self.sites.peer_site or f"peer {self._peer_name}"
-                    log.warning("replication link: %s at %s; retrying", name, self.down_reason)
+                    self._log_unreachable(error)
 
             # Add jitter so that many arrays do not reconnect in lockstep after a network failure.
             pause = LINK_RECONNECT_BACKOFF_SECONDS[min(attempt, len(LINK_RECONNECT_BACKOFF_SECONDS) - 1)]
@@ -496,6 +497,14 @@ class LinkTransport:
                 await asyncio.wait([self._disconnect_task])
             await self._enabled.wait()
             attempt += 1
+
+    def _log_unreachable(self, error: OSError) -> None:
+        name = self.sites.peer_site or f"peer {self._peer_name}"
+        # The array of a new site is started only after pairvol join has ended, so a closed port is normal there.
+        if isinstance(error, ConnectionRefusedError) and self._is_peer_new():
+            log.info("replication link: waiting for the first start of %s: %s", name, self.down_reason, extra=STEP)
+        else:
+            log.warning("replication link: %s at %s; retrying", name, self.down_reason)
 
     async def _open_probe(self) -> str:
         """Open a connection that ends after its handshake. Return why it failed at the first address, or ""."""
@@ -591,7 +600,7 @@ class LinkTransport:
         self.down_reason = ""
         self._rejections.reasons.clear()
         self.probe.on_link_changed(is_up=True)
-        log.info("link to %s is up", self._peer_name, extra=EventMarks(brief="the link between the sites is up"))
+        log.info("link to %s is up", self._peer_name, extra=EventMarks(brief="replication link is up"))
 
         pairs = self._get_pairs()
         # If pairs have changed since this array sent its HELLO, advertise all pairs of their groups again.

@@ -30,3 +30,21 @@ def test_volume_command_causes_an_event_only_if_it_is_stuck(samples: list[list[K
     for now, health in enumerate(reports, 1):
         events.record(health, now)
     assert recorded == levels
+
+
+@pytest.mark.parametrize(
+    ("kinds", "is_peer_new", "levels"),
+    [
+        ([Kind.LINK_DOWN], True, []),
+        ([Kind.LINK_DOWN], False, [Level.AT_RISK]),
+        ([Kind.LINK_DOWN, Kind.DISK_FAILED], True, [Level.AT_RISK]),
+    ],
+)
+def test_wait_for_a_new_peer_alone_is_no_event(kinds: list[Kind], is_peer_new: bool, levels: list[Level]) -> None:
+    health = add_headline(Health(findings=tuple(Finding(kind, "paris", "") for kind in kinds)))
+    recorded: list[Level] = []
+    history = SimpleNamespace(record=lambda log_level, category, level, text: recorded.append(level))
+    events = HealthEvents(cast(Any, history))
+    for now in 1, 3600:
+        events.record(health, now, is_peer_new=is_peer_new)
+    assert recorded == levels

@@ -121,7 +121,7 @@ async def test_unusable_witness_is_logged_once_and_io_continues(
     ("members", "other_array", "counts", "warns"),
     [
         (["here"], "there", False, False),
-        (["here"], "127.0.0.2", True, True),
+        (["here"], "127.0.0.2", True, False),
         (["::1"], "there", True, True),
         (["here", "there", "third"], "there", True, False),
     ],

@@ -48,6 +48,17 @@ async def test_witness_reveals_a_predecessor() -> None:
     await rebuilt.stop()
 
 
+@pytest.mark.parametrize("has_pairs", [True, False])
+async def test_missing_peer_is_a_warning_only_if_volumes_are_held(
+    has_pairs: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    contact = FirstContact(NoWitness(), SiteNames("30095", "", "30096"), "new", sleep, lambda: None)
+    contact.start(knows_peer=False, uses_witness=False, has_pairs=has_pairs)
+    await wait_until(lambda: contact.hold is Hold.REQUIRED, what="the end of the start")
+    await contact.stop()
+    assert ("reject host I/O" in caplog.text) == has_pairs
+
+
 async def test_only_the_peer_ends_the_hold_of_a_new_array() -> None:
     contact = FirstContact(NoWitness(), SiteNames("30095", "", "30096"), "new", sleep, lambda: None)
     contact.start(knows_peer=False, uses_witness=False)
