@@ -12,6 +12,8 @@ from initiator_shim.initiator.session_errors import SessionLost
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession, RetryingSession
 from storage_model.errors import PairvolError
+from storage_model.event_marks import EventMarks
+from storage_model.nexus import shorten_name
 from storage_model.options.address import Address
 from storage_model.volume import Buffer
 
@@ -112,6 +114,10 @@ class ControlSession:
         self._session = session
         self._ready.set()
 
+    def _mark(self, brief: str) -> EventMarks:
+        """Return the marks with which the short view of events has one line for all shims of an array."""
+        return EventMarks(object_type="control session of", object_name=shorten_name(self._initiator_name), brief=brief)
+
     async def _keep_open(self) -> None:
         """Log in again whenever the session ends, with backoff, until cancelled."""
         failures = 0
@@ -121,16 +127,16 @@ class ControlSession:
                 error = await asyncio.shield(self._session.ended)
                 self._session = None
                 self._ready.clear()
-                _log.warning(
-                    "control session with %s at %s lost: %s; reconnecting", self.target_name, self.array, error
-                )
+                text = "control session with %s at %s lost: %s; reconnecting"
+                _log.warning(text, self.target_name, self.array, error, extra=self._mark(f"lost: {error}"))
 
             try:
                 await self._open()
                 failures = 0
-                _log.info("control session with %s at %s open", self.target_name, self.array)
+                _log.info("control session with %s at %s open", self.target_name, self.array, extra=self._mark("open"))
             except PairvolError as error:
                 if not failures:  # one warning per outage
-                    _log.warning("control session with %s at %s: %s; retrying", self.target_name, self.array, error)
+                    text = "control session with %s at %s: %s; retrying"
+                    _log.warning(text, self.target_name, self.array, error, extra=self._mark(f"{error}; retrying"))
                 await asyncio.sleep(_RETRY_DELAYS_SECONDS[min(failures, len(_RETRY_DELAYS_SECONDS) - 1)])
                 failures += 1

@@ -18,7 +18,7 @@ from initiator_shim.arbitration import Decision
 from initiator_shim.relay.relay import Event, LoginStarted, Relay
 from initiator_shim.relay.splice import SplicePipe
 from storage_model.errors import RemoteProtocolError
-from storage_model.event_marks import STEP
+from storage_model.event_marks import STEP, EventMarks
 from storage_model.nexus import normalise_name
 from storage_model.options.address import Address, is_loopback
 from storage_model.process.input_throttle import InputThrottle, lift_throttle
@@ -295,7 +295,7 @@ class RelayedConnection:
     def on_side_lost(self, side: str, error: Exception | None) -> None:
         """Close both connections after ``side`` has disconnected, and log why. After a logout this is no error."""
         if self.relay.is_logged_out:
-            self._close("logged out")
+            self._close("logged out", is_step=True)
             return
 
         if self.relay.login_status >> 8 == LoginStatus.TARGET_MOVED_TEMPORARILY >> 8:
@@ -324,13 +324,13 @@ class RelayedConnection:
             if side.transport is not None:
                 side.transport.abort()
 
-    def _close(self, message: str) -> None:
+    def _close(self, message: str, *, is_step: bool = False) -> None:
         """Close both connections and log the message. The array then drops the I_T nexus and its RESERVE."""
         if self.relay.is_closed:
             return
 
         if self._owner.may_log(self):
-            _log.info("%s: %s", self._host_label, message)
+            _log.info("%s: %s", self._host_label, message, extra=EventMarks(is_step=is_step))
 
         self.relay.connection_lost()
         if self._login_timer is not None:

@@ -7,6 +7,7 @@ marks of the logging calls (``storage_model.event_marks``), and so shows an even
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
+from storage_model.errors import list_names
 from target.api.commands.events import Event
 
 MERGE_SECONDS = 2.0
@@ -68,7 +69,7 @@ def _group(events: Sequence[Event]) -> list[list[Event]]:
         # a change that happens twice has two lines.
         source = event.site, event.object_name
         candidates = range(max(first_recent, latest_lines.get(source, -1) + 1), len(lines))
-        index = next((each for each in candidates if _identify(lines[each][0]) == _identify(event)), len(lines))
+        index = next((each for each in candidates if _is_same_change(lines[each][0], event)), len(lines))
         if index == len(lines):
             lines.append([])
         lines[index].append(event)
@@ -77,9 +78,10 @@ def _group(events: Sequence[Event]) -> list[list[Event]]:
     return lines
 
 
-def _identify(event: Event) -> tuple[str, ...]:
-    """Return a key that is equal for all reports of one change."""
-    return event.level, event.job, event.object_type, event.brief or event.text
+def _is_same_change(first: Event, second: Event) -> bool:
+    """Compare the brief texts. Equal full texts prove nothing, because "this array" differs between the sites."""
+    has_same_brief = bool(first.brief) and first.brief == second.brief
+    return has_same_brief and (first.level, first.object_type) == (second.level, second.object_type)
 
 
 def _merge(reports: Sequence[Event]) -> Event:
@@ -88,6 +90,6 @@ def _merge(reports: Sequence[Event]) -> Event:
 
     text = first.brief or first.text
     if first.object_type:
-        names = ", ".join(sorted({event.object_name for event in reports}))
+        names = list_names(sorted({event.object_name for event in reports}))
         text = f"{first.object_type} {names}: {text}"
     return replace(first, site=sites, text=text, object_type="", object_name="", brief="")

@@ -130,6 +130,10 @@ async def check_rolling_upgrade(
             for health in await sites.until_healthy():
                 assert {each.name: each.version for each in health.sites} == versions
                 assert health.level is (Level.HEALTHY if peer_protocol == max(VERSIONS) else Level.AT_RISK)
+            for reader in site, other:  # each version reads the events of the other
+                events = (await reader.manage("events"))["events"]
+                starts = {each["site"]: each["text"] for each in events if each["text"].startswith("array starting")}
+                assert {name: text.rpartition(" ")[2] for name, text in starts.items()} == versions
             await until_written()
             await active_active.verify(site)
             await active_passive.verify(other)

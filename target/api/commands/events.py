@@ -38,7 +38,7 @@ class Event(Message, frozen=True):
     object_name: str = ""
     """The object, such as a pair, of a change that several objects can share. ``brief`` then does not name it."""
     brief: str = ""
-    """The text for the short view, if it differs. It is equal for all reports of one change."""
+    """The text for the short view, which merges the reports that have the same one. Without it, ``text`` is shown."""
 
     def as_json(self) -> dict[str, Any]:
         return asdict(self)  # faster than the general conversion, because a command can return thousands of events

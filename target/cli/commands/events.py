@@ -12,8 +12,9 @@ from storage_model.errors import UserError
 from target.api.client import ApiClient
 from target.api.commands.events import EVENTS, EventsRequest, EventsResult
 from target.catalog.periods import parse_interval
-from target.command_line.client import array_command, print_result
+from target.command_line.client import Call, choosing_command, print_result
 from target.command_line.connection import SiteRule
+from target.events.summary import LiveSummary, summarize
 from target.runtime.output.blocks import BAD, WARNING, Block, Paragraph, Styled
 
 _FOLLOW_SECONDS = 1.0
@@ -26,6 +27,7 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--since", metavar="TIME", help="an age such as 5min or 7d, or a date: '2026-11-05 03:00'")
     parser.add_argument("--follow", action="store_true", help="keep printing new events until interrupted")
+    parser.add_argument("-v", "--verbose", action="store_true", help="show every event in full, as --json does")
 
 
 def parse_since(text: str, now: float) -> int:
@@ -53,24 +55,43 @@ def _format_events(result: EventsResult) -> Iterator[Block]:
     yield from (Paragraph("note: ", note) for note in result.notes)
 
 
+def _format_summary(result: EventsResult) -> Iterator[Block]:
+    lines = tuple(summarize(result.events))
+    notes = result.notes
+    if result.events and not lines:
+        notes += ("only steps of other events match; add -v to see them",)
+    return _format_events(replace(result, events=lines, notes=notes))
+
+
+def _is_summarized(args: argparse.Namespace) -> bool:
+    return not (args.verbose or args.json)
+
+
 async def _follow(api: ApiClient, args: argparse.Namespace, result: EventsResult) -> None:
     """With --follow, print the events that come after those of ``result``, until interrupted."""
     request = EventsRequest.from_json(args.request)
+    summary = LiveSummary()
     while args.follow:
         await asyncio.sleep(_FOLLOW_SECONDS)
         result = await api.call(EVENTS, replace(request, after=result.cursor))
+        if _is_summarized(args):
+            result = replace(result, events=tuple(summary.add(result.events)))
         if result.events:
             print_result(args, result.as_json(), _format_events(result))
 
 
+def _choose_call(args: argparse.Namespace) -> Call[EventsRequest, EventsResult]:
+    format_result = _format_summary if _is_summarized(args) else _format_events
+    return Call(EVENTS, format_result, _build_request, follow=_follow)
+
+
 COMMANDS = [
-    array_command(
-        EVENTS,
+    choosing_command(
+        EVENTS.name,
         "show the event history of both sites: state changes, faults and commands",
-        _format_events,
+        _choose_call,
         _add_arguments,
-        _build_request,
+        is_read_only=True,
         sites=SiteRule.ANY,
-        follow=_follow,
     )
 ]

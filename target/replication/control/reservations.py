@@ -19,6 +19,7 @@ from dataclasses import dataclass, replace
 from typing import Protocol
 
 from storage_model.errors import CheckCondition, RemoteProtocolError
+from storage_model.event_marks import EventMarks
 from storage_model.formats import encode_json
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import Owner, PairRefused
@@ -656,12 +657,15 @@ class PairReservations:
 
         if record.committed is not before:
             registered = before.state.registrations or record.committed.state.registrations
+            name = self._replica.identity.name
+            brief = f"reservation update committed: {record.committed.state}"
             log.log(
                 logging.INFO if registered else logging.DEBUG,  # cluster software repeats RESERVE every few seconds
                 "pair %s: reservation update %d.%d committed: %s",
-                self._replica.identity.name,
+                name,
                 *record.committed.version,
                 record.committed.state,
+                extra=EventMarks(object_type="pair", object_name=name, brief=brief),
             )
 
     def _update_unit(self) -> None:

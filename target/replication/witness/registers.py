@@ -43,6 +43,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from enum import Enum
 from typing import NamedTuple, Protocol
 
+from storage_model.event_marks import STEP, EventMarks
 from storage_model.pair.generation import Generation
 from storage_model.pair.timeouts import (
     WITNESS_FAST_POLL_INTERVAL_SECONDS,
@@ -421,7 +422,12 @@ class WitnessRegisters:
             if self._failed_polls == WITNESS_MAX_FAILED_POLLS:
                 # A site may have no witness on purpose, and health reports a volume that needs one.
                 level = logging.WARNING if self.is_configured else logging.INFO
-                log.log(level, "the witness cannot be used: %s; if an array fails now, host I/O may block", error)
+                log.log(
+                    level,
+                    "the witness cannot be used: %s; if an array fails now, host I/O may block",
+                    error,
+                    extra=STEP,
+                )
             if self._failed_polls >= WITNESS_MAX_FAILED_POLLS:
                 self._trust = WitnessTrust.UNKNOWN
                 # The peer may win meanwhile, and then needs time to restore its claims.
@@ -543,7 +549,8 @@ class WitnessRegisters:
         result = await self._store.replace(self._counter_key, self._last_read, text)
         self._update_trust(result)
         if enroll and self._trust is WitnessTrust.TRUSTED and self._binding.is_verified:
-            log.info("witness: enrolled; it can now decide tiebreaks")
+            text = "witness: enrolled; it can now decide tiebreaks"
+            log.info(text, extra=EventMarks(brief=text))
 
     def _update_trust(self, found: Record) -> None:
         """Compare this array's counter record at the witness with the values that the array may have written."""

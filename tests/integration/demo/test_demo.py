@@ -20,6 +20,7 @@ from target.testing.harness.waiting import wait_until
 
 PAIRVOL = str(Path(sys.executable).with_name("pairvol"))
 DEADLINE_SECONDS = 300.0
+MAX_EVENT_LINES = 40
 TWO_SCREENS = 60
 RESERVE = "16 00 00 00 00 00"
 
@@ -95,9 +96,12 @@ def test_demo_fits_two_screens_and_keeps_usable_sites(tmp_path: Path) -> None:
         assert len(final_states) == 2
         for volume, state in final_states.items():
             assert re.search(rf"^{volume} .* {state}", status, re.MULTILINE), status
-        events = run_printed(demo.read_until(" events"))
+        events_command = demo.read_until(" events")
+        events = run_printed(events_command)
+        assert len(events.splitlines()) <= MAX_EVENT_LINES and "automatic takeover" in events, events
         assert re.search(r"RESERVE of quorum by .*: refused: .*; \w+-host owns the quorum disk", events), events
-        assert not re.search(r"resync.*refused", events), events
+        all_events = run_printed(f"{events_command.strip()} -v")
+        assert not re.search(r"resync.*refused", all_events), all_events
         assert "--script" in run_printed(demo.read_until(" host add "))
         with open_printed(demo.read_until("iscsi://")) as berlin, open_printed(demo.read_until("iscsi://")) as paris:
             assert berlin.send(RESERVE).is_good

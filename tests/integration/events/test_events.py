@@ -2,12 +2,16 @@
 
 import asyncio
 import getpass
+import json
+import logging
 import re
 import sys
 import time
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 
@@ -15,11 +19,14 @@ from initiator_shim.pair_client import PairCommandFailed, send_pair_control
 from initiator_shim.pyscsi_commands import Reserve6
 from pairvol.testing import ArrayPair
 from scripts.harness.configuration import PairSpec
-from scripts.harness.managed_sites import ManagedSite
+from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.errors import UserError
+from storage_model.pair.timeouts import FIRST_CONTACT_SECONDS
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
+from target.api.health_report import Kind
 from target.cli.commands.events import parse_since
 from target.events.command_log import describe_command
+from target.events.summary import summarize
 from target.testing.harness.processes import ROOT, running
 from target.testing.harness.waiting import wait_until
 from tests.support.hand_written_sites import OPERATOR, ArrayUnderTest, HandWrittenSites
@@ -79,9 +86,9 @@ async def test_history_has_both_sites_and_survives_a_crash_and_the_loss_of_a_sit
         status, output, _ = await local_cli(berlin.state, "events", "--since", "1h")
     shown = output.splitlines()
     assert status == 0 and shown[:-1] == sorted(shown[:-1], key=lambda line: line[:19])
-    assert has_line(shown, r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d  paris   info     config reload by .*: completed")
-    assert has_line(shown, ".* berlin  info     create db")
-    assert has_line(shown, ".* berlin  warning  array starting after an unclean shutdown")
+    assert has_line(shown, r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d  paris +info     config reload by .*: completed")
+    assert has_line(shown, ".* berlin +info     create db")
+    assert has_line(shown, ".* berlin +warning  array starting after an unclean shutdown")
     assert re.match("note: .* is not connected", shown[-1])
 
 
@@ -97,10 +104,89 @@ async def test_follow_prints_each_new_event_once(tmp_path: Path) -> None:
             await manage(sites.b.state, "config reload")
             output = await process.stdout.readuntil(b": completed")
         assert output.count(b"array starting") == 1, "the first line had the start of the other array"
+        assert output.count(b"configuration reloaded") == 1 and b"connecting to" not in output
     finally:
         process.kill()
         await process.wait()
         await sites.stop()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_witness", [False, True])
+async def test_join_logs_no_warning_although_the_new_site_starts_late(tmp_path: Path, has_witness: bool) -> None:
+    sites = ManagedSites(tmp_path)
+    berlin = sites.berlin
+    paris = sites.paris
+
+    async def has_waited() -> bool:
+        health = await berlin.manage("health")
+        waits = [time.time() - each["since"] for each in health["findings"] if each["kind"] == Kind.LINK_DOWN]
+        return any(seconds > FIRST_CONTACT_SECONDS + 1 for seconds in waits)
+
+    try:
+        await sites.witness.start()
+        token = berlin.init(*([sites.witness.direct_url] if has_witness else []))
+        await berlin.start()
+        await paris.join(token)
+        await wait_until(has_waited, within=TIMEOUT_SECONDS, what="the end of the wait for the first contact")
+        await paris.start()
+        await sites.linked()
+        await berlin.manage("volume add", name="db", size="1MiB")
+
+        events = (await berlin.manage("events"))["events"]
+        assert [each["text"] for each in events if each["level"] != "info"] == []
+        assert "WARNING" not in berlin.log + paris.log
+    finally:
+        await sites.stop()
+
+
+@pytest.mark.slow
+async def test_closed_port_of_a_known_peer_is_a_warning(tmp_path: Path) -> None:
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        await sites.paris.stop()
+        await sites.berlin.stop()
+        earlier = len(sites.berlin.log)
+        await sites.berlin.start()
+        await wait_until(lambda: "Connection refused" in sites.berlin.log[earlier:], what="the first attempt")
+        assert re.search("WARNING .*paris at .* cannot be reached", sites.berlin.log[earlier:])
+
+
+def test_command_has_one_line_and_all_other_views_have_its_steps(array_pair: ArrayPair) -> None:
+    short = array_pair.b.pairvol("events", "data").stdout.splitlines()
+    texts = [line.partition("info     ")[2] for line in short]
+    assert has_line(short, ".*  a, b  info     pair data: not paired -> in sync: the pair was created$")
+    assert [text.rpartition(": ")[2] for text in texts if text.startswith("volume add data")] == ["completed"]
+    assert not has_line(texts, ".*(reloaded|added as LUN|epoch)")
+
+    verbose = array_pair.b.pairvol("events", "data", "-v").stdout.splitlines()
+    stored = json.loads(array_pair.b.pairvol("events", "data", "--json").stdout)["events"]
+    assert [line.partition("info     ")[2] for line in verbose] == [each["text"] for each in stored]
+    assert has_line(verbose, ".* volume add data .*: started") and has_line(verbose, ".* configuration reloaded")
+
+
+def test_site_loss_is_a_short_story_without_a_shutdown(
+    array_pair_factory: Callable[..., ArrayPair], caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO)
+    pair = array_pair_factory(witness=True)
+    assert [each.getMessage() for each in caplog.records if each.levelno > logging.INFO] == []
+
+    history = pair.b.array.history.local
+    pair.a.host().execute(Reserve6())
+    pair.a.kill()
+    pair.wait_for_failover()
+    pair.b.host().execute(Reserve6())
+    lines = [line.text for line in summarize(history.events) if line.category == "pair"]
+    assert lines[-5:] == [
+        "pair quorum: armed -> in sync, owner none -> node-a at a: a host won the quorum volume",
+        ANY,  # the start of the tiebreak
+        "pair data, quorum: in sync -> suspended: automatic takeover by b",
+        "pair data, quorum: this array is standalone: it won the tiebreak at the witness",
+        "pair quorum: owner none -> node-b at b: a host won the quorum volume",
+    ]
+
+    pair.b.kill()  # a clean stop would warn that this is the only current replica
+    assert not re.search("shutting down|stopping", caplog.text) and caplog.text.count("array: killed") == 2
 
 
 async def test_dry_run_leaves_no_event(tmp_path: Path) -> None:

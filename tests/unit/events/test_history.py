@@ -8,11 +8,14 @@ import os
 import threading
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from contextvars import Context
 from itertools import count
 from pathlib import Path
 
 import pytest
 
+from storage_model.event_marks import EventMarks
+from storage_model.process.loop_thread import LoopThread
 from target.api.commands.events import MAX_TEXT_LENGTH, Event
 from target.events import history
 from target.events.history import (
@@ -20,6 +23,7 @@ from target.events.history import (
     RECENT_EVENTS,
     EventHistory,
     EventLog,
+    get_current_site,
     select_events,
 )
 from target.testing.harness.waiting import wait_until
@@ -90,6 +94,30 @@ async def test_arrays_in_one_process_record_only_their_own_lines() -> None:
             return texts(history.local.events)[1:]
 
     assert list(await asyncio.gather(run("berlin"), run("paris"))) == [["at berlin"], ["at paris"]]
+
+
+async def test_event_loop_selects_the_history_of_a_line_without_a_context() -> None:
+    async with opened(None, "berlin") as berlin:
+        thread = LoopThread("another site")
+        paris = EventHistory()
+        try:
+            Context().run(thread.call, lambda: paris.open(None, "paris"))
+            assert Context().run(thread.call, get_current_site) == "paris"
+            assert Context().run(get_current_site) == "berlin"
+
+            thread.run(paris.close())
+            Context().run(thread.call, lambda: log.info("at paris, after its end"))
+        finally:
+            thread.stop()
+        assert texts(berlin.local.events) == ["array starting"]
+
+
+async def test_marks_are_stored_and_made_printable(tmp_path: Path) -> None:
+    async with opened(tmp_path) as history:
+        log.info("pair db: up", extra=EventMarks(is_step=True, object_name="db", brief="a\nb"))
+    await close(history.local)
+    stored = EventLog(tmp_path / "events.jsonl").events[1]
+    assert (stored.text, stored.is_step, stored.object_name, stored.brief) == ("pair db: up", True, "db", r"a\nb")
 
 
 async def test_control_characters_are_escaped_and_long_lines_are_cut() -> None:

@@ -14,8 +14,11 @@ from aiohttp import web
 from storage_model.errors import UserError
 from storage_model.options.address import Address, is_loopback, split_address
 from storage_model.options.secret import Secret, has_token
+from target.api.commands.events import Event
 from target.array.array import Array
 from target.array.report import enable_statistics
+from target.events.history import RECENT_EVENTS, select_events
+from target.events.summary import summarize
 from target.management.commands.status_document import build_status
 from target.management.services.web import load_history
 from target.management.services.web.metrics import render_metrics
@@ -27,7 +30,7 @@ from target.scsi.unit.io_statistics import IoStatistics
 log = logging.getLogger("pairvol.web")
 
 MAX_EVENTS = 200
-"""The number of latest events in ``/status.json``."""
+"""The number of latest events in ``/status.json``, and of the lines of their short view."""
 _MAX_RUNNING_HANDLERS = 8
 """The requests that compete with health and the management commands for the turns of reports."""
 _PEER_TIMEOUT_SECONDS = 1.0
@@ -182,15 +185,24 @@ class WebServer:
         """Serve ``/status.json``: this array's status, the latest events, and the peer's status as ``other``.
 
         The query parameter ``alone`` omits the peer's status. Arrays set it when they query each other, to avoid a
-        loop.
+        loop. It also omits ``event_summary``, the short view of the events of both.
         """
         other = {} if "alone" in request.query else {"other": await self._get_peer_status()}
         await self._array.report_turns.take()
         status = build_status(self._array) | other  # after the waits, so that it is current
         status["events"] = [event.as_json() for event in self._array.history.list_latest(MAX_EVENTS)]
+        if "other" in status:
+            status["event_summary"] = [line.as_json() for line in self._summarize_events(status["other"])]
 
         await self._array.report_turns.take()
         return web.json_response(status)
+
+    def _summarize_events(self, peer_status: Any) -> list[Event]:
+        """Return the latest lines of the short view. The peer's status has events that a lost link has not copied."""
+        events = {event.id: event for event in self._array.history.list_latest(RECENT_EVENTS)}
+        with suppress(LookupError, TypeError, ValueError):  # the status is missing, has no events, or is malformed
+            events |= {event.id: event for event in map(Event.from_json, peer_status["events"])}
+        return summarize(select_events(list(events.values())))[-MAX_EVENTS:]
 
     async def _get_peer_status(self) -> Any:
         """Return the status from the peer's web UI, else the part of it that the link supplies, else None."""

@@ -86,6 +86,10 @@ async def test_status_includes_that_of_the_other_web_ui(tmp_path: Path) -> None:
 
     assert report["other"]["array"]["serial"] == other_report["array"]["serial"] != report["array"]["serial"]
 
+    # The arrays have no link, so only the other web UI can have supplied its events.
+    assert any(each["text"].startswith("web UI: listening") for each in report["events"])
+    assert [each["text"].partition(":")[0] for each in report["event_summary"]] == ["array starting"] * 2
+
 
 @pytest.mark.slow
 async def test_idle_http_clients_are_evicted(tmp_path: Path) -> None:

@@ -1,0 +1,91 @@
+"""The short view of events: omitted steps, merged reports, and their live form for ``--follow``."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from target.api.commands.events import Event
+from target.events.summary import MERGE_SECONDS, LiveSummary, summarize
+
+
+def event(time: float, site: str, text: str, level: str = "info", **marks: Any) -> Event:
+    return Event(f"{time} {site} {text}", time, site, level, "pair", "kind", text, **marks)
+
+
+def change(time: float, site: str, brief: str, pair: str = "db", level: str = "info") -> Event:
+    return event(time, site, f"{pair} at {site}: {brief}", level, object_type="pair", object_name=pair, brief=brief)
+
+
+def show(lines: Sequence[Event]) -> list[str]:
+    return [f"[{line.site}] {line.text}" for line in lines]
+
+
+@pytest.mark.parametrize(("level", "is_shown"), [("info", False), ("warning", True), ("error", True)])
+def test_step_is_omitted_unless_it_is_a_warning_or_an_error(level: str, is_shown: bool) -> None:
+    assert bool(summarize([event(0, "a", "reloaded", level, is_step=True)])) == is_shown
+
+
+def test_start_of_a_command_is_shown_until_that_command_has_ended() -> None:
+    events = [
+        event(0, "a", "first: started", job="1", is_step=True),
+        event(1, "a", "second: started", job="2", is_step=True),
+        event(900, "a", "second: completed", job="2"),
+    ]
+    assert show(summarize(events)) == ["[a] first: started", "[a] second: completed"]
+
+
+def test_reports_of_both_sites_and_all_pairs_are_one_line_with_the_first_time() -> None:
+    events = [change(5, "b", "up", "log"), change(5.1, "b", "up"), change(6, "a", "up", "log"), change(6.1, "a", "up")]
+    (line,) = summarize(events)
+    assert (line.time, line.site, line.text) == (5, "a, b", "pair db, log: up")
+
+
+def test_warning_is_not_merged_into_a_line_of_another_level() -> None:
+    lines = summarize([change(0, "a", "down"), change(0.1, "b", "down", level="warning")])
+    assert [line.level for line in lines] == ["info", "warning"]
+
+
+@pytest.mark.parametrize("skew", [0.01, 0.25, 1.5])
+def test_two_flaps_stay_separate_although_the_clocks_differ(skew: float) -> None:
+    briefs = "down", "up", "down", "up"
+    at_a = [change(index / 10, "a", brief) for index, brief in enumerate(briefs)]
+    at_b = [replace(each, site="b", time=each.time + skew) for each in at_a]
+    lines = summarize(sorted(at_a + at_b, key=lambda each: each.time))
+    assert show(lines) == [f"[a, b] pair db: {brief}" for brief in briefs]
+
+
+def test_merge_keeps_the_order_of_a_sites_changes() -> None:
+    events = [change(0, "a", "up"), change(0.5, "b", "down"), change(1, "b", "up")]
+    assert show(summarize(events)) == ["[a] pair db: up", "[b] pair db: down", "[b] pair db: up"]
+
+
+def test_late_report_has_its_own_line() -> None:
+    events = [change(0, "a", "takeover"), change(MERGE_SECONDS + 0.1, "b", "takeover")]
+    assert [line.site for line in summarize(events)] == ["a", "b"]
+
+
+def test_events_without_marks_are_shown_as_they_are() -> None:
+    """Release 0.5.0 stores and sends these fields only."""
+    fields = {"time": 1.0, "level": "info", "category": "array", "kind": "1", "text": "configuration reloaded"}
+    events = [Event.from_json(fields | {"id": site, "site": site, "subject": ""}) for site in ("a", "b")]
+    assert summarize(events) == events
+
+
+def test_live_view_merges_across_two_batches_and_repeats_no_line() -> None:
+    live = LiveSummary()
+    batches = [[change(0, "a", "down")], [change(0.1, "b", "down"), change(1, "a", "up")], [], []]
+    assert [show(live.add(batch)) for batch in batches] == [[], ["[a, b] pair db: down"], ["[a] pair db: up"], []]
+
+
+def test_live_view_shows_the_start_only_of_a_long_command() -> None:
+    live = LiveSummary()
+    batches = [
+        [event(0, "a", "long: started", job="1", is_step=True), event(1, "a", "short: started", job="2", is_step=True)],
+        [event(2, "a", "short: completed", job="2")],
+        [event(60, "a", "long: completed", job="1")],
+        [],
+    ]
+    expected = [[], ["[a] long: started"], ["[a] short: completed"], ["[a] long: completed"]]
+    assert [show(live.add(batch)) for batch in batches] == expected
