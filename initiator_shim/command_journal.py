@@ -36,6 +36,10 @@ class SentRequest:
     outcome: str = "in progress"
     end_time: float = math.inf
 
+    @property
+    def full_name(self) -> str:
+        return str(self.type)
+
 
 _journals: list[deque[SentRequest]] = []
 

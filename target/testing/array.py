@@ -3,6 +3,7 @@
 import subprocess
 import sys
 import warnings
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass
@@ -13,6 +14,7 @@ from typing import Self
 from initiator_shim.device import Device, Rewrite
 from storage_model.errors import UserError
 from storage_model.nexus import is_full_name
+from storage_model.options.address import split_address
 from storage_model.process.loop_thread import LoopThread
 from storage_model.requests import RequestKind
 from storage_model.standards.scsi_target_port_groups import AccessState
@@ -26,7 +28,7 @@ from target.emulator.control.lookup import find_unit
 from target.emulator.control.testbed import Testbed
 from target.emulator.faults.injector import SetFault
 from target.emulator.faults.syntax import parse_fault
-from target.iscsi.request_history import RequestRecord
+from target.iscsi.request_history import MAX_RECORDS, RequestRecord
 from target.iscsi.trace_output import Trace
 from target.testing.faults import InjectedFault, Option, UnusedFaultWarning, format_fault
 
@@ -60,6 +62,7 @@ class IscsiArray:
         self._services = AsyncExitStack()
         self._chap = chap
         self._inspected: set[SetFault] = set()  # the faults whose hits the test has read
+        self._cleared_requests: deque[RequestRecord] = deque(maxlen=MAX_RECORDS)
         self._is_closed = False
 
         try:
@@ -71,6 +74,8 @@ class IscsiArray:
 
         self.address = self.ports[0].address
         """The ``host:port`` of the first port."""
+        self.tcp_ports = {split_address(port.address).port for port in self.ports}
+        """The TCP ports at which initiators reach the array, directly or through a shim."""
 
     async def _start(self) -> None:
         assembly = running_array(self._source, self._source.build(), self._testbed)
@@ -275,7 +280,18 @@ class IscsiArray:
 
     def clear_commands(self) -> None:
         """Empty :attr:`commands` and :attr:`requests`. Raises UserError with ``record=False``."""
-        self.thread.call(lambda: self._testbed.history.records.clear())
+
+        def clear() -> None:
+            records = self._testbed.history.records
+            self._cleared_requests += records
+            records.clear()
+
+        self.thread.call(clear)
+
+    def list_all_requests(self) -> list[RequestRecord]:
+        """Return :attr:`requests` with the cleared ones, even if the array is closed or hangs."""
+        history = self._testbed.faults.history
+        return [] if history is None else [*self._cleared_requests, *history.records]
 
     @property
     def violations(self) -> list[Violation]:

@@ -1,5 +1,6 @@
 """The parts between two test sites: the replication link, the witness and reserved TCP ports. [IO]"""
 
+import logging
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -11,6 +12,8 @@ from storage_model.options.address import Address
 from storage_model.process.loop_thread import LoopThread
 from target.emulator.faults.proxy import CutMode, LinkProxy
 from target.replication.witness.server import WitnessServer
+
+log = logging.getLogger("pairvol.faults")
 
 MAX_DELAY_SECONDS = 60.0
 
@@ -59,6 +62,7 @@ class Link:
         """Delay the traffic in each direction by at least ``seconds``; 0 ends the delay. Raises UserError."""
         if not (isinstance(seconds, int | float) and 0 <= seconds <= MAX_DELAY_SECONDS):
             raise UserError(f"link.delay({seconds!r}): give 0 to {MAX_DELAY_SECONDS:g} seconds, such as 0.02")
+        log.info("replication link: delayed by %g s", seconds)
         self._proxy.delay = seconds
 
     def cut(self, *, silent: bool = False) -> None:
@@ -67,6 +71,7 @@ class Link:
         With ``silent``, the traffic vanishes instead. The call returns at once, and the arrays have to time out.
         Without it, TimeoutError is raised if the arrays do not report the loss.
         """
+        log.info("replication link: cut%s", " silently" if silent else "")
         self._thread.call(partial(self._proxy.cut, CutMode.SILENT if silent else CutMode.RESET))
         self.is_cut = True
         if not silent:
@@ -74,6 +79,8 @@ class Link:
 
     def restore(self) -> None:
         """End a cut. Does not wait for the arrays to reconnect, and does not end a delay."""
+        if self.is_cut:
+            log.info("replication link: restored")
         self._thread.call(self._proxy.restore)
         self.is_cut = False
 
@@ -104,6 +111,8 @@ class Witness:
 
     def stop(self) -> None:
         """Close the witness's connections and refuse new ones. Does nothing if it is stopped."""
+        if self.is_running:
+            log.info("witness: stopping")
         self._thread.run(self._server.stop())
         self.is_running = False
 

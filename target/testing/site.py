@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, NoReturn
 
-from initiator_shim.config import DEFAULT_DEADLINE_SECONDS, ShimConfig, TraceLevel
+from initiator_shim.config import DEFAULT_DEADLINE_SECONDS, ShimConfig, TraceLevel, parse_unit_url
 from initiator_shim.device import Device
 from initiator_shim.service import serve_shim
 from storage_model.errors import UserError
@@ -172,7 +172,9 @@ class Site(IscsiArray):
         config = replace(config, broker=self.array.config.broker, trace=self._shim_trace)
         shim = AsyncExitStack()
         self._exit_stack.callback(lambda: self.thread.run(shim.aclose()))
-        return self.thread.run(shim.enter_async_context(serve_shim(config, listen_option="--portal")))
+        urls = self.thread.run(shim.enter_async_context(serve_shim(config, listen_option="--portal")))
+        self.tcp_ports |= {parse_unit_url(url, "shim").address.port for url in urls}
+        return urls
 
     def submit(self, command: CommandSpec[RequestT, ResultT], request: RequestT) -> Future[ResultT]:
         """Start a management command on the admin socket, without the process that :meth:`pairvol` needs.

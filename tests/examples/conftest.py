@@ -16,8 +16,14 @@ def pytest_addoption(parser):
 
 
 @pytest.fixture
-def connect(request):
+def connect(request, pairvol_report):
     """A function that logs in to the disk under test as the named host, and returns the device."""
-    url = request.config.getoption("--disk") or request.getfixturevalue("iscsi_array").url
+    if url := request.config.getoption("--disk"):
+        with Device(url, retry_unit_attention=True) as disk:  # a failed test can leave a persistent reservation
+            disk.send("PERSISTENT RESERVE OUT/REGISTER AND IGNORE EXISTING KEY", service_action_reservation_key=1)
+            disk.send("PERSISTENT RESERVE OUT/CLEAR", reservation_key=1)
+    else:
+        url = request.getfixturevalue("iscsi_array").url
+
     with ExitStack() as devices:
         yield lambda host="host-a": devices.enter_context(Device(url, f"iqn.2026-11.org.example:{host}"))

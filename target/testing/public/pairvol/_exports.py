@@ -42,6 +42,7 @@ from target.iscsi.request_history import RequestRecord
 from target.testing.array import IscsiArray, Port, Snapshot, VolumeData
 from target.testing.faults import InjectedFault, UnusedFaultWarning
 from target.testing.network import Link, Witness, running_witness
+from target.testing.report import Report
 from target.testing.site import Site
 from target.testing.sites import ActiveActivePair, ArrayPair
 
@@ -96,6 +97,7 @@ __all__ = [
     "Release6",
     "Release10",
     "Reply",
+    "Report",
     "RequestRecord",
     "Reservation",
     "ReservationConflict",

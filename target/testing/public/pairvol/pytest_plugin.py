@@ -1,13 +1,16 @@
-"""The fixtures. pytest loads this module in every run, so it imports pairvol only when a fixture is used. [IO]"""
+"""The fixtures, and the report of a failed test. [IO]
+
+pytest loads this module in every run, so it imports pairvol only when a fixture is used.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack, closing, contextmanager
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
@@ -19,7 +22,10 @@ if TYPE_CHECKING:
         ArrayPair,
         ArrayPairFactory,
         IscsiArray,
+        Report,
     )
+
+_RECORDING: pytest.StashKey[tuple[Report, pytest.TempPathFactory]] = pytest.StashKey()
 
 
 def _import_api() -> ModuleType:
@@ -29,15 +35,55 @@ def _import_api() -> ModuleType:
         raise pytest.fail.Exception(f"pairvol: {error}", pytrace=False) from None
 
 
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, None]:
+    """Add the commands and events to the report of a failed test that uses one of the fixtures."""
+    recording = item.stash.get(_RECORDING, None)
+    if recording is not None and call.excinfo is not None and not item.config.getoption("fulltrace", False):
+        import_module("target.testing.tracebacks").end_at_test(call.excinfo.value, call.excinfo.tb)
+
+    outcome = yield
+    if recording is None:
+        return
+
+    report, directories = recording
+    if call.when == "call":
+        report.omit_before(call.start)
+    if call.when == "teardown":
+        del item.stash[_RECORDING]
+
+    result = outcome.get_result()
+    if result.failed and (text := report.format_failure(lambda: directories.mktemp("pairvol") / "test.log")):
+        result.sections.append(("pairvol: commands and events", text))
+
+
 @pytest.fixture
-def iscsi_array_factory() -> Iterator[ArrayFactory]:
+def pairvol_report(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Report]:
+    """The record of commands and events that a failed test shows. The fixtures for arrays use it.
+
+    Request it in a fixture that connects devices to another target. If a test uses an array of your own
+    :func:`start_array`, pass that to ``pairvol_report.watch()``, so that the report also has the other initiators.
+    """
+    with closing(_import_api().Report(takes_log="caplog" not in request.fixturenames)) as report:
+        request.node.stash[_RECORDING] = report, tmp_path_factory
+        yield report
+
+
+@pytest.fixture
+def iscsi_array_factory(pairvol_report: Report) -> Iterator[ArrayFactory]:
     """A function that starts an array, with the arguments of :func:`start_array`. All arrays stop after the test.
 
     Example: ``iscsi_array_factory("1GiB,block=4096", ports=2, chap=("user", "secret123456"))``.
     """
-    start_array = _import_api().start_array
     with ExitStack() as arrays:
-        yield lambda *arguments, **options: arrays.enter_context(closing(start_array(*arguments, **options)))
+
+        def start(*arguments: Any, **options: Any) -> IscsiArray:
+            with pairvol_report.omitting_setup():
+                array: IscsiArray = arrays.enter_context(_import_api().start_array(*arguments, **options))
+            pairvol_report.watch(array)
+            return array
+
+        yield start
 
 
 @pytest.fixture
@@ -46,37 +92,51 @@ def iscsi_array(iscsi_array_factory: ArrayFactory) -> IscsiArray:
     return iscsi_array_factory()
 
 
+@contextmanager
+def _running_sites(kind: str, report: Report, make_directory: Callable[[], Path]) -> Iterator[Callable[..., Any]]:
+    """Yield a function that starts two sites of the class ``kind``. They stop at the end of the block."""
+    with ExitStack() as pairs:
+
+        def start(**options: Any) -> Any:
+            with report.omitting_setup():
+                pair = pairs.enter_context(closing(getattr(_import_api(), kind)(make_directory(), **options)))
+            report.watch(pair.a, pair.b)
+            return pair
+
+        yield start
+
+
 @pytest.fixture
-def array_pair(tmp_path: Path) -> Iterator[ArrayPair]:
+def array_pair(pairvol_report: Report, tmp_path: Path) -> Iterator[ArrayPair]:
     """Two running sites, each with an array and a shim, that replicate a quorum disk and a data volume."""
-    with closing(_import_api().ArrayPair(tmp_path)) as pair:
-        yield pair
+    with _running_sites("ArrayPair", pairvol_report, lambda: tmp_path) as start:
+        yield start()
 
 
 @pytest.fixture
-def array_pair_factory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ArrayPairFactory]:
+def array_pair_factory(pairvol_report: Report, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ArrayPairFactory]:
     """A function that starts two sites, with the keyword arguments of :class:`ArrayPair`. They stop after the test.
 
     Examples: ``array_pair_factory(witness=True)`` and ``array_pair_factory(fence="data")``.
     """
-    start_pair = _import_api().ArrayPair
-    with ExitStack() as pairs:
-        yield lambda **options: pairs.enter_context(closing(start_pair(tmp_path_factory.mktemp("sites"), **options)))
+    with _running_sites("ArrayPair", pairvol_report, lambda: tmp_path_factory.mktemp("sites")) as start:
+        yield start
 
 
 @pytest.fixture
-def active_active_pair(tmp_path: Path) -> Iterator[ActiveActivePair]:
+def active_active_pair(pairvol_report: Report, tmp_path: Path) -> Iterator[ActiveActivePair]:
     """Two running sites and a witness, with one active/active volume that survives the loss of either site."""
-    with closing(_import_api().ActiveActivePair(tmp_path)) as pair:
-        yield pair
+    with _running_sites("ActiveActivePair", pairvol_report, lambda: tmp_path) as start:
+        yield start()
 
 
 @pytest.fixture
-def active_active_pair_factory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ActiveActivePairFactory]:
+def active_active_pair_factory(
+    pairvol_report: Report, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[ActiveActivePairFactory]:
     """A function that starts two sites, with the keyword arguments of :class:`ActiveActivePair`, such as ``trace``."""
-    start_pair = _import_api().ActiveActivePair
-    with ExitStack() as pairs:
-        yield lambda **options: pairs.enter_context(closing(start_pair(tmp_path_factory.mktemp("sites"), **options)))
+    with _running_sites("ActiveActivePair", pairvol_report, lambda: tmp_path_factory.mktemp("sites")) as start:
+        yield start
 
 
 @pytest.fixture

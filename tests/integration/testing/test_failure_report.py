@@ -1,0 +1,217 @@
+"""The report of a failed test, as a user's pytest prints it."""
+
+import re
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from tests.support.pages import is_printed, page
+
+SUITE = """
+import logging
+import subprocess
+import sys
+
+import pytest
+from pairvol.testing import CommandTimeout, Device, start_array
+
+SECRET = "".join(reversed("654321terces"))
+
+
+def test_both_hosts_reserve_the_quorum_disk(array_pair):
+    array_pair.a.host().reserve()
+    array_pair.b.host().reserve()
+
+
+def test_site_loss(array_pair_factory):
+    pair = array_pair_factory(witness=True)
+    pair.a.host().reserve()
+    pair.a.kill()
+    assert pair.wait_for_failover().host().read(0) == b""
+
+
+def test_faults(iscsi_array_factory):
+    array = iscsi_array_factory(ports=2)
+    disk = array.device(port=2, retry_unit_attention=True)
+    array.unit_attention("capacity data has changed")
+    disk.unmap(8, 16)
+    array.fault("lose-reply", on="write")
+    with pytest.raises(CommandTimeout):
+        disk.send("WRITE(10)", write=bytes(512), timeout=0.2)
+    array.clear_commands()
+    held = array.hold(on="read")
+    disk.submit("READ(10)")
+    held.wait()
+    assert False
+
+
+def test_other_initiator(iscsi_array):
+    iscsi_array.fail(on="write", lba=3)
+    device = f"pairvol.testing.Device({iscsi_array.url!r}, 'iqn.2026-11.org:vm')"
+    script = f"import pairvol.testing; {device}.write(3, bytes(512))"
+    status = subprocess.run([sys.executable, "-c", script], capture_output=True).returncode
+    iscsi_array.close()
+    assert status == 0
+
+
+def test_many_commands(iscsi_array):
+    disk = iscsi_array.device()
+    disk.send("READ(16)", lba=1 << 40)
+    for lba in range(100):
+        disk.write(lba, bytes(512))
+        disk.read(lba)
+    for lba in range(100):
+        disk.read(lba)
+    assert False
+
+
+def test_wrong_secret(iscsi_array_factory):
+    array = iscsi_array_factory(chap=("user", SECRET))
+    array.device().test_unit_ready()
+    Device(array.url.replace("//", f"//user%{SECRET}7@"))
+
+
+@pytest.fixture
+def broken_setup(iscsi_array):
+    iscsi_array.fail(on="read")
+    iscsi_array.device().read(0)
+
+
+def test_failed_setup(broken_setup):
+    pass
+
+
+def test_own_log(iscsi_array):
+    logging.getLogger("driver").warning("a line of the driver")
+    assert False
+
+
+def test_no_fixture():
+    with start_array() as array:
+        logging.getLogger("pairvol.array").warning("a line of pairvol")
+        array.fail(on="read")
+        array.device().read(0)
+
+
+def test_caplog(iscsi_array, caplog):
+    logging.getLogger("pairvol.array").warning("a line of pairvol")
+    assert caplog.messages == ["a line of pairvol"]
+"""
+
+
+def run_pytest(directory: Path, suite: str, *options: str) -> dict[str, str]:
+    """Run ``suite`` as a user's project, and return the output for each failed test by its name."""
+    (directory / "test_suite.py").write_text(suite)
+    (directory / "pytest.ini").write_text("[pytest]\nasyncio_default_fixture_loop_scope = function\n")
+    command = [sys.executable, "-m", "pytest", "-rN", "-Werror", f"--basetemp={directory / 'temp'}", *options]
+    output = subprocess.run(command, cwd=directory, stdout=subprocess.PIPE, text=True, timeout=300).stdout
+    parts = re.split(r"^_+ (?:ERROR at setup of )?(test_\w+) _+$", output, flags=re.MULTILINE)
+    return dict(zip(parts[1::2], parts[2::2], strict=True))
+
+
+def list_lines(failure: str) -> list[str]:
+    """Return the lines of the report's section without their times."""
+    section = failure.partition("pairvol: commands and events")[2].partition("The whole log")[0]
+    return [line[9:] for line in section.splitlines()[1:]]
+
+
+def read_whole_log(failure: str) -> str:
+    return Path(re.findall(r"^The whole log, of \d+ lines: (.+)$", failure, re.MULTILINE)[0]).read_text()
+
+
+@pytest.fixture(scope="module")
+def failures(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    return run_pytest(tmp_path_factory.mktemp("project"), SUITE, "-n1", "-p", "no:cacheprovider")
+
+
+def test_report_is_the_one_on_the_page(failures: dict[str, str]) -> None:
+    failure = failures["test_both_hosts_reserve_the_quorum_disk"]
+    (shown,) = (block.text for block in page("target/docs/cdb-tests.md").blocks if block.language == "text")
+
+    assert len(list_lines(failure)) == len(list_lines(shown))
+    for expected, line in zip(list_lines(shown), list_lines(failure), strict=True):
+        assert is_printed(expected, line), failure
+    assert "Captured" not in failure and "device.py" not in failure
+    assert "volume add quorum" in read_whole_log(failure)
+
+
+def test_site_loss_is_shown_with_its_sites_and_without_the_setup(failures: dict[str, str]) -> None:
+    lines = list_lines(failures["test_site_loss"])
+    beginnings = "[a] node-a LUN 0 RESERVE(6)", "[a] array: killed", "[b] warning: link", "[b] node-b LUN 0 READ(10)"
+    positions = [next(index for index, line in enumerate(lines) if line.startswith(each)) for each in beginnings]
+    assert positions == sorted(positions)
+    assert any(line.startswith("[b] pair ") and "automatic takeover by b" in line for line in lines)
+    assert not any("volume add" in line or "host add" in line for line in lines)
+
+
+def test_command_is_shown_with_its_port_its_fault_and_each_attempt(failures: dict[str, str]) -> None:
+    lines = [line.partition("  [")[0] for line in list_lines(failures["test_faults"])]
+    lines.remove("[port 2] host-a LUN 0 ABORT TASK: COMPLETE")
+    assert lines == [
+        "[port 2] host-a LUN 0 UNMAP: CHECK CONDITION, UNIT ATTENTION, capacity data has changed (6/2A/09)  LBA 8+16",
+        "[port 2] host-a LUN 0 UNMAP: GOOD  LBA 8+16",
+        "fault 1: set: lose-reply,on=write",
+        "[port 2] host-a LUN 0 WRITE(10): CommandTimeout: the command timed out; fault lose-reply,on=write  LBA 0+1",
+        "fault 2: set: hang,on=read",
+        "[port 2] host-a LUN 0 READ(10): in progress; fault hang,on=read  LBA 0+1",
+    ]
+
+
+def test_initiator_in_another_process_is_shown_after_the_array_has_closed(failures: dict[str, str]) -> None:
+    lines = list_lines(failures["test_other_initiator"])
+    assert "vm LOGIN: SUCCESS" in lines
+    write = "vm LUN 0 WRITE(10): CHECK CONDITION, MEDIUM ERROR, write error (3/0C/00); fault fail,on=write,lba=3"
+    assert f"{write}  LBA 3+1  [2a 00 00 00 00 03 00 00 01 00]" in lines
+
+
+def test_long_report_keeps_an_early_error_and_the_last_commands(failures: dict[str, str]) -> None:
+    failure = failures["test_many_commands"]
+    first, gap, *latest = list_lines(failure)
+    assert "READ(16): CHECK CONDITION" in first
+    assert (gap, len(latest)) == ("omitted lines: 175", 25)
+    assert latest[-1].startswith("host-a LUN 0 READ(10): GOOD (101 times)  the last at LBA 99+1")
+    assert read_whole_log(failure).count("READ(10): GOOD") == 200
+
+
+def test_failed_login_shows_no_secret(failures: dict[str, str]) -> None:
+    failure = failures["test_wrong_secret"]
+    assert "LOGIN: AUTHENTICATION FAILURE" in failure
+    assert "secret123456" not in failure + read_whole_log(failure)
+
+
+def test_failed_setup_is_shown(failures: dict[str, str]) -> None:
+    assert "READ(10): CHECK CONDITION" in list_lines(failures["test_failed_setup"])[-1]
+
+
+def test_other_logs_and_tests_without_a_fixture_are_left_alone(failures: dict[str, str]) -> None:
+    assert "a line of the driver" in failures["test_own_log"].partition("Captured log call")[2]
+    assert "a line of pairvol" in failures["test_no_fixture"].partition("Captured log call")[2]
+    assert "device.py" in failures["test_no_fixture"]
+    assert "commands and events" not in failures["test_no_fixture"]
+    assert "test_caplog" not in failures
+
+
+def test_options_restore_the_log_and_the_whole_traceback(tmp_path: Path) -> None:
+    (failure,) = run_pytest(tmp_path, SUITE, "-k", "failed_setup", "--log-level=INFO", "--full-trace").values()
+    assert "fault 1: set" in failure.partition("Captured log setup")[2].partition("commands and events")[0]
+    assert "device.py" in failure
+    assert "fault 1: set: fail,on=read" in list_lines(failure)
+
+
+QEMU_SUITE = """
+import subprocess
+
+
+def test_qemu(iscsi_array):
+    iscsi_array.busy(on="read", times=2)
+    subprocess.run(["qemu-io", "-f", "raw", "-c", "read -P 1 0 4k", iscsi_array.url], check=True, timeout=60)
+"""
+
+
+def test_commands_of_qemu_are_shown(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
+    require_tool("qemu-io")
+    lines = list_lines(run_pytest(tmp_path, QEMU_SUITE)["test_qemu"])
+    assert any("LUN 0 READ(10): BUSY; fault busy,on=read,times=2 (2 times)  LBA 0+8" in line for line in lines)
