@@ -7,7 +7,7 @@ pairvol_package_table() {
     headers="$("$(pairvol_base_python)" -c 'import sysconfig; print(sysconfig.get_path("include"))')"
     cat <<TABLE
 iscsi-test-cu libiscsi-bin libiscsi's conformance suite
-tgtd tgt the reference target of the benchmarks
+tgtd tgt the reference target of the benchmarks and the cookbook
 nbdkit nbdkit NBD volumes
 qemu-img qemu-utils QEMU's iSCSI initiator, and the replicating peer of the benchmarks
 /usr/lib/*/qemu/block-iscsi.so qemu-block-extra QEMU's iSCSI initiator

@@ -1,7 +1,7 @@
 """A cookbook of typical tests of a disk. target/docs/cdb-tests.md describes the API.
 
-The tests that use the fixture ``connect`` also run on another target (see ``conftest.py``), so each leaves the disk
-without reservations and with its settings. The others control pairvol's array.
+The tests that use the fixture ``connect`` also run on another target (see ``conftest.py``), so each restores the
+settings that it changes. The others control pairvol's array.
 """
 
 import asyncio
@@ -52,7 +52,6 @@ def test_reservation_moves_to_another_host(connect: Connect) -> None:
     assert (status.key, status.holder, status.transport_id.initiator_name) == (KEY2, True, node2.initiator_name)
     with pytest.raises(ReservationConflict):
         node1.write(0, NEW)
-    node2.pr_clear(KEY2)
 
 
 def test_unmapped_blocks_are_deallocated(connect: Connect) -> None:
