@@ -16,11 +16,12 @@ from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.options.address import Address
 from storage_model.requests import TASK_FUNCTIONS, RequestType, format_outcome, identify_command
-from storage_model.standards.scsi_sense import Sense
+from storage_model.standards.scsi_sense import Sense, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
 from storage_model.volume import Buffer
 
 MAX_REQUESTS = 100_000
+_PARAMETER_BYTES = 24
 
 
 @dataclass(slots=True)
@@ -33,6 +34,8 @@ class SentRequest:
     lun: int
     type: RequestType
     cdb: bytes
+    parameters: bytes
+    """The first bytes of the data that was sent, which have the keys or the range of a parameter list."""
     outcome: str = "in progress"
     end_time: float = math.inf
 
@@ -56,9 +59,13 @@ def open_journal() -> Iterator[deque[SentRequest]]:
 
 
 class JournaledSession:
-    """A command executor that adds the requests of a session to the open journals. Raises SessionError."""
+    """A command executor that adds the requests of a session to the open journals. Raises SessionError.
 
-    def __init__(self, session: IscsiSession, portal: Address, initiator_name: str) -> None:
+    ``is_retrying`` means that the caller repeats a command after a unit attention, which the test then does not see.
+    """
+
+    def __init__(self, session: IscsiSession, portal: Address, initiator_name: str, *, is_retrying: bool) -> None:
+        self._is_retrying = is_retrying
         self._session = session
         self._portal = portal
         self._initiator_name = initiator_name
@@ -66,20 +73,25 @@ class JournaledSession:
     async def execute(
         self, lun: int, cdb: bytes, data_out: Buffer = b"", data_in_length: int = 0, timeout: float = 30.0
     ) -> ScsiOutcome:
-        with self._record(lun, identify_command(cdb), cdb) as sent:
+        with self._record(lun, identify_command(cdb), cdb, bytes(data_out[:_PARAMETER_BYTES])) as sent:
             outcome = await self._session.execute(lun, cdb, data_out, data_in_length, timeout)
-            sent.outcome = _describe(outcome)
+            sense = Sense(outcome.sense) if parse_sense(outcome) else None
+            sent.outcome = _describe(outcome.status, sense)
+            if self._is_retrying and sense == SenseKey.UNIT_ATTENTION:
+                sent.outcome += "; the device retries"
         return outcome
 
     async def task_management(self, function: TaskFunction, lun: int, timeout: float) -> TaskFunctionResponse:
-        with self._record(lun, TASK_FUNCTIONS[function], b"") as sent:
+        with self._record(lun, TASK_FUNCTIONS[function]) as sent:
             response = TaskFunctionResponse(await self._session.task_management(function, lun, timeout=timeout))
             sent.outcome = format_outcome(response, None)
         return response
 
     @contextmanager
-    def _record(self, lun: int, request: RequestType, cdb: bytes) -> Iterator[SentRequest]:
-        sent = SentRequest(time.time(), self._portal, self._initiator_name, lun, request, cdb)
+    def _record(
+        self, lun: int, request: RequestType, cdb: bytes = b"", parameters: bytes = b""
+    ) -> Iterator[SentRequest]:
+        sent = SentRequest(time.time(), self._portal, self._initiator_name, lun, request, cdb, parameters)
         for journal in _journals:
             journal.append(sent)
         try:
@@ -94,7 +106,7 @@ class JournaledSession:
             sent.end_time = time.time()
 
 
-def _describe(outcome: ScsiOutcome) -> str:
-    if outcome.status not in list(ScsiStatus):
-        return f"status {outcome.status:02X}h"
-    return format_outcome(ScsiStatus(outcome.status), Sense(outcome.sense) if parse_sense(outcome) else None)
+def _describe(status: int, sense: Sense | None) -> str:
+    if status not in ScsiStatus._value2member_map_:
+        return f"status {status:02X}h"
+    return format_outcome(ScsiStatus(status), sense)

@@ -220,7 +220,9 @@ class Device(DiskCommands):
             loop.stop()
             raise
         self._loop = loop
-        self._journaled = JournaledSession(self._session, self._portal, self.initiator_name)
+        self._journaled = JournaledSession(
+            self._session, self._portal, self.initiator_name, is_retrying=self._retries_unit_attention
+        )
 
         try:
             if callable(self._clear_unit_attention):

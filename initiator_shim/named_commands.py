@@ -24,6 +24,7 @@ from pyscsi.pyscsi.scsi_cdb_write12 import Write12
 from pyscsi.pyscsi.scsi_cdb_write16 import Write16
 from pyscsi.pyscsi.scsi_cdb_writesame10 import WriteSame10
 from pyscsi.pyscsi.scsi_cdb_writesame16 import WriteSame16
+from pyscsi.utils.converter import decode_bits
 
 from initiator_shim.pyscsi_commands import (
     Layout,
@@ -33,7 +34,7 @@ from initiator_shim.pyscsi_commands import (
     encode_fields,
 )
 from storage_model.errors import UserError, did_you_mean
-from storage_model.requests import COMMANDS, READS, WITH_DATA_IN, WRITES, RequestType, normalise_words
+from storage_model.requests import COMMANDS, READS, WITH_DATA_IN, WRITES, RequestType, identify_command, normalise_words
 from storage_model.standards.scsi_cdb import OperationCode, PrOutAction, cdb_length
 from storage_model.standards.scsi_pages import unmap_parameter_list
 
@@ -190,6 +191,13 @@ STANDARD_COMMANDS = {str(each): each for each in COMMANDS.values() if each.name 
 def list_fields(command: RequestType) -> list[str]:
     """Return the fields that :func:`build_command` accepts for a command."""
     return [*_LAYOUTS[command.name], *_PARAMETER_LISTS.get(command.name, "").split()]
+
+
+def decode_fields(cdb: bytes) -> dict[str, int]:
+    """Return the fields of a CDB by name, or nothing for a command without a name."""
+    fields: dict[str, int] = {}
+    decode_bits(cdb, _LAYOUTS.get(identify_command(cdb).name, {}), fields)
+    return fields
 
 
 def build_command(

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Self
 
 from initiator_shim.device import Device, Rewrite
-from storage_model.errors import UserError
+from storage_model.errors import UserError, did_you_mean
 from storage_model.nexus import is_full_name
 from storage_model.options.address import split_address
 from storage_model.process.loop_thread import LoopThread
@@ -519,6 +519,11 @@ class Port:
 def expand_host_name(host: str) -> str:
     """Return the initiator name for ``host``, which is an iSCSI name or a short name such as ``host-a``."""
     return host if is_full_name(host) else _HOST_PREFIX + host
+
+
+def explain_unknown_argument(argument: str, known: Sequence[str]) -> UserError:
+    """Return the error for a keyword argument that a fixture's factory does not have."""
+    return UserError(f"unknown argument {argument!r}{did_you_mean(argument, known)}", fix=f"use {', '.join(known)}")
 
 
 def _check_bytes(data: Buffer) -> bytes:

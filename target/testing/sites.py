@@ -10,9 +10,10 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
+from inspect import getfullargspec
 from ipaddress import ip_network
 from pathlib import Path
-from typing import Literal, TypedDict, TypeVar, Unpack
+from typing import Literal, Never, TypedDict, TypeVar, Unpack
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
@@ -32,6 +33,7 @@ from target.configuration.schema import parse_address
 from target.iscsi import trace_output
 from target.management.setup.commands import SiteOptions, init, join
 from target.replication.replica import quorum_state
+from target.testing.array import explain_unknown_argument
 from target.testing.network import Link, Witness, reserve_port
 from target.testing.site import REMOTE_SOURCE, Site
 
@@ -88,7 +90,12 @@ class TwoSites(ABC):
         trace: str | Path | Sequence[str | Path] = (),
         broker: str | None = None,
         http: str | Sequence[str] = (),
+        **unknown: Never,
     ) -> None:
+        if unknown:
+            own_arguments = getfullargspec(type(self).__init__).kwonlyargs
+            raise explain_unknown_argument(min(unknown), sorted({*own_arguments, *TwoSitesOptions.__annotations__}))
+
         self._directory = Path(directory).absolute()
         self._access = access or _OPEN_ACCESS
         self._configure = configure
@@ -269,7 +276,9 @@ class TwoSites(ABC):
         facts = [f"site {site.name}: {_describe_site(site)}" for site in (self.a, self.b)]
         if self.link.is_cut:
             facts.append("the link is cut")
-        if self._witness is not None and not self._witness.is_running:
+        if self._witness is None:
+            facts.append("there is no witness, so the secondary cannot take over")
+        elif not self._witness.is_running:
             facts.append("the witness is stopped")
         return "; ".join(facts)
 

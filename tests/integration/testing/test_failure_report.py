@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.pages import is_printed, page
 
+OUT_OF_RANGE = "ILLEGAL REQUEST, logical block address out of range (5/21/00)"
 SUITE = """
 import logging
 import subprocess
@@ -38,14 +39,16 @@ def test_faults(iscsi_array_factory):
     disk = array.device(port=2, retry_unit_attention=True)
     array.unit_attention("capacity data has changed")
     disk.unmap(8, 16)
+    disk.send("PERSISTENT RESERVE OUT/PREEMPT", reservation_key=7, service_action_reservation_key=9, pr_type=3)
+    disk.vpd_supported_pages()
     array.fault("lose-reply", on="write")
     with pytest.raises(CommandTimeout):
         disk.send("WRITE(10)", write=bytes(512), timeout=0.2)
     array.clear_commands()
-    held = array.hold(on="read")
+    held = array.hold(on="READ(10)")
     disk.submit("READ(10)")
     held.wait()
-    assert False
+    assert disk.send("VERIFY(10)", lba=1 << 30, dpo=True).sense == "write error"
 
 
 def test_other_initiator(iscsi_array):
@@ -151,13 +154,22 @@ def test_command_is_shown_with_its_port_its_fault_and_each_attempt(failures: dic
     lines = [line.partition("  [")[0] for line in list_lines(failures["test_faults"])]
     lines.remove("[port 2] host-a LUN 0 ABORT TASK: COMPLETE")
     assert lines == [
-        "[port 2] host-a LUN 0 UNMAP: CHECK CONDITION, UNIT ATTENTION, capacity data has changed (6/2A/09)  LBA 8+16",
+        "[port 2] host-a LUN 0 UNMAP: CHECK CONDITION, UNIT ATTENTION, capacity data has changed (6/2A/09);"
+        " the device retries  LBA 8+16",
         "[port 2] host-a LUN 0 UNMAP: GOOD  LBA 8+16",
+        "[port 2] host-a LUN 0 PERSISTENT RESERVE OUT/PREEMPT pr_type=EXCLUSIVE_ACCESS key=7 action_key=9:"
+        " RESERVATION CONFLICT",
+        "[port 2] host-a LUN 0 INQUIRY page_code=SUPPORTED_PAGES: GOOD",
         "fault 1: set: lose-reply,on=write",
         "[port 2] host-a LUN 0 WRITE(10): CommandTimeout: the command timed out; fault lose-reply,on=write  LBA 0+1",
-        "fault 2: set: hang,on=read",
-        "[port 2] host-a LUN 0 READ(10): in progress; fault hang,on=read  LBA 0+1",
+        "fault 2: set: hang,on=READ(10)",
+        "[port 2] host-a LUN 0 READ(10): in progress; fault hang,on=READ(10)  LBA 0+1",
+        f"[port 2] host-a LUN 0 VERIFY(10) dpo=1: CHECK CONDITION, {OUT_OF_RANGE}  LBA 1073741824+1",
     ]
+
+
+def test_failed_comparison_names_the_sense_code(failures: dict[str, str]) -> None:
+    assert f"assert '{OUT_OF_RANGE}' == 'write error'" in failures["test_faults"]
 
 
 def test_initiator_in_another_process_is_shown_after_the_array_has_closed(failures: dict[str, str]) -> None:

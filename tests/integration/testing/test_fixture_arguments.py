@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from pairvol.testing import ArrayFactory, TaskFunction, TaskFunctionResponse, UserError
+from pairvol.testing import ArrayFactory, ArrayPairFactory, TaskFunction, TaskFunctionResponse, UserError
 from tests.support.fault_commands import read, read_cdb
 
 
@@ -48,8 +48,20 @@ def test_page_code_can_be_written_as_in_the_standards(iscsi_array_factory: Array
 
 
 @pytest.mark.parametrize(
-    ("name", "fix"), [("emulate", '"64M,emulate=FILE"'), ("max_transfer", "max-transfer=SIZE"), ("port", "mean ports")]
+    ("name", "fix"),
+    [
+        ("emulate", '"64M,emulate=FILE"'),
+        ("max_transfer", "max-transfer=SIZE"),
+        ("port", "mean ports"),
+        ("block_size", "64M,block=512"),
+        ("xyz", "use volumes, .*, record"),
+    ],
 )
 def test_unknown_argument_is_rejected_with_the_fix(iscsi_array_factory: ArrayFactory, name: str, fix: str) -> None:
     with pytest.raises(UserError, match=fix):
         iscsi_array_factory(**{name: "1"})  # type: ignore[arg-type]
+
+
+def test_unknown_argument_of_two_sites_is_rejected_with_the_choices(array_pair_factory: ArrayPairFactory) -> None:
+    with pytest.raises(UserError, match=r"'witnes': did you mean witness\?; use access, .*, fence, .*, trace"):
+        array_pair_factory(witnes=True)  # type: ignore[call-arg]

@@ -9,13 +9,13 @@ from typing import Never
 
 from initiator_shim.device import make_credentials
 from initiator_shim.initiator.chap import ChapCredentials
-from storage_model.errors import UserError, suggest_name
+from storage_model.errors import UserError
 from storage_model.options.address import format_address
 from target.assembly.config_source import ConfigSource
 from target.command_line.array_options import parse_array_arguments
 from target.configuration.options import describe_setting, list_volume_settings
 from target.configuration.portals import MAX_PORTAL_GROUPS
-from target.testing.array import IscsiArray
+from target.testing.array import IscsiArray, explain_unknown_argument
 
 DEFAULT_VOLUMES = ("64MiB",)
 
@@ -74,10 +74,12 @@ def start_array(
 
 def _explain_unknown(argument: str) -> UserError:
     setting = argument.replace("_", "-")
-    if key := list_volume_settings().get(setting):
-        return UserError(f"{argument} is a volume setting", fix=f'give volumes="64M,{describe_setting(setting, key)}"')
+    settings = list_volume_settings()
+    for name in setting, setting.partition("-")[0]:  # block_size is the setting block
+        if key := settings.get(name):
+            return UserError(f"{argument} is a volume setting", fix=f'give volumes="64M,{describe_setting(name, key)}"')
     known = getfullargspec(start_array)
-    return UserError(f"unknown argument {argument!r}{suggest_name(argument, known.args + known.kwonlyargs)}")
+    return explain_unknown_argument(argument, known.args + known.kwonlyargs)
 
 
 def _as_list(values: str | Sequence[str]) -> list[str]:

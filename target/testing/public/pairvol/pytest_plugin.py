@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     )
 
 _RECORDING: pytest.StashKey[tuple[Report, pytest.TempPathFactory]] = pytest.StashKey()
+"""The report of the running test and the source of its log's directory, if that test uses one of the fixtures."""
 
 
 def _import_api() -> ModuleType:
@@ -38,7 +39,7 @@ def _import_api() -> ModuleType:
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, None]:
     """Add the commands and events to the report of a failed test that uses one of the fixtures."""
-    recording = item.stash.get(_RECORDING, None)
+    recording = item.config.stash.get(_RECORDING, None)
     if recording is not None and call.excinfo is not None and not item.config.getoption("fulltrace", False):
         import_module("target.testing.tracebacks").end_at_test(call.excinfo.value, call.excinfo.tb)
 
@@ -50,11 +51,19 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
     if call.when == "call":
         report.omit_before(call.start)
     if call.when == "teardown":
-        del item.stash[_RECORDING]
+        del item.config.stash[_RECORDING]
 
     result = outcome.get_result()
     if result.failed and (text := report.format_failure(lambda: directories.mktemp("pairvol") / "test.log")):
         result.sections.append(("pairvol: commands and events", text))
+
+
+def pytest_assertrepr_compare(config: pytest.Config, op: str, left: object, right: object) -> list[str] | None:
+    """Show a sense code by name and number. pytest would show a diff of its number with the expected name."""
+    if _RECORDING not in config.stash:
+        return None
+    sense_type = import_module("storage_model.standards.scsi_sense").SenseFields
+    return [f"{left!r} {op} {right!r}"] if isinstance(left, sense_type) or isinstance(right, sense_type) else None
 
 
 @pytest.fixture
@@ -65,7 +74,7 @@ def pairvol_report(request: pytest.FixtureRequest, tmp_path_factory: pytest.Temp
     :func:`start_array`, pass that to ``pairvol_report.watch()``, so that the report also has the other initiators.
     """
     with closing(_import_api().Report(takes_log="caplog" not in request.fixturenames)) as report:
-        request.node.stash[_RECORDING] = report, tmp_path_factory
+        request.config.stash[_RECORDING] = report, tmp_path_factory
         yield report
 
 
