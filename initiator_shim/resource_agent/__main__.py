@@ -202,25 +202,10 @@ class Quorum(Agent):
             os._exit(1)
 
     def _check_defender(self) -> None:
-        state = self._state.read()
         if not is_locked(self._state.path):
             self._give_up("the process that renews the quorum disk was killed")
-        elif state.is_from_0_4:
-            self._do_upkeep_for_0_4()
-        elif not state.has_started:
+        elif not self._state.read().has_started:
             self._give_up("the start was killed before it had fenced the other nodes")
-
-    def _do_upkeep_for_0_4(self) -> None:
-        for volume in filter(None, self._list_volumes().values()):
-            try:
-                volume.remove_unregistered_paths()
-                volume.fence_others()
-                volume.register_returning_paths()
-            except NotOwner as error:
-                self._give_up(str(error))
-                return
-            except (DiskError, OSError) as error:
-                journal.warn(f"{volume.name}: cannot check its keys and paths: {error}; retrying")
 
     def _kill_defender(self) -> None:
         if pid := self._state.read().defender_pid:

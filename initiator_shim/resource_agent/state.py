@@ -29,11 +29,6 @@ class State(NamedTuple):
     """Those ``maps`` that have left the group, and may belong to another service now."""
     has_started: bool
 
-    @property
-    def is_from_0_4(self) -> bool:
-        """True if release 0.4.0 has started the resource. It saved no maps, and its defender does no upkeep."""
-        return bool(self.registered_nexuses) and not self.maps
-
 
 class StateFile:
     """The record of one win. ``ocf:pairvol:quorum`` is started while it exists, and the defender holds its lock.

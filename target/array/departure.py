@@ -128,7 +128,7 @@ class Departure:
             await self._peer.wait_for_resyncs(report)
 
     async def _fetch_peer_paths(self) -> Mapping[str, HostPaths] | None:
-        """Return the peer's hosts by pair name, or None if it is absent, is stopping too, or has release 0.4.0."""
+        """Return the peer's hosts by pair name, or None if it is absent, is stopping too, or refuses the call."""
         if self._peer.rpc is None or not any(each.has_auto_failover for each in self._peer.replicas):
             return None
         try:

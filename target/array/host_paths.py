@@ -7,7 +7,7 @@ from storage_model.nexus import ITNexus
 from target.scsi.unit.path_checks import PathChecks
 
 REPORT_HOST_PATHS = "report_host_paths"
-"""The call that returns a :class:`HostPathsReport`. It has no arguments. A peer of release 0.4.0 refuses it."""
+"""The call that returns a :class:`HostPathsReport`. It has no arguments."""
 
 
 class HostPaths(Message, frozen=True, omit_defaults=True):

@@ -15,6 +15,7 @@ COMMITS = {
     "0.2.0": "fcb3caee9b68b60c6df607ead3edac9f0451a433",
     "0.3.0": "336302908156189e01175cccff883d96d546fe31",
     "0.4.0": "916f36d76c5494926e876672c47d8388402aea17",
+    "0.5.0": "df3716db621709ecc8448252fee30360e384e858",
 }
 """The commit of each release."""
 _PACKAGES = ("initiator_shim", "storage_model", "target")

@@ -1,4 +1,4 @@
-"""The release before the previous one is refused, but its state works once the previous release has taken it over."""
+"""A release with older formats is refused, but its state works once each later release has taken it over."""
 
 import os
 from pathlib import Path
@@ -23,12 +23,21 @@ from tests.upgrade.scenarios import check_backups_continue, check_rolling_upgrad
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("upgrade")]
 
 RETIRED_RELEASE = "0.3.0"
+"""The latest release whose formats are refused."""
 RETIRED_VERSION = FrozenVersion.of(RETIRED_RELEASE)
+INTERMEDIATE_RELEASE = "0.4.0"
+"""The release that converts those formats. It has no support either, but its formats are those of the previous one."""
 
 
 @pytest.fixture(scope="module")
 def retired_code(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return export_release(RETIRED_RELEASE, tmp_path_factory.mktemp("retired"))
+
+
+@pytest.fixture(scope="module")
+def later_codes(tmp_path_factory: pytest.TempPathFactory, previous_code: Path) -> list[Path]:
+    """The code of each release after the retired one, oldest first."""
+    return [export_release(INTERMEDIATE_RELEASE, tmp_path_factory.mktemp("intermediate")), previous_code]
 
 
 def read_files(directory: Path) -> dict[Path, object]:
@@ -58,22 +67,24 @@ async def check_is_refused_untouched(site: ManagedSite) -> None:
     assert read_files(site.state) == before
 
 
-async def take_over(site: ManagedSite, previous_code: Path) -> None:
-    """Start and stop the previous release, as the refusal advises. The next start runs this checkout."""
-    site.root = previous_code
-    await site.start()
-    await site.stop()
+async def take_over(site: ManagedSite, later_codes: list[Path]) -> None:
+    """Start and stop each release in turn, as the refusals advise. The next start runs this checkout."""
+    for code in later_codes:
+        site.root = code
+        await site.start()
+        await site.stop()
     site.root = ROOT
 
 
-async def test_state_is_refused_until_the_previous_release_has_run(sites: UpgradeSites, previous_code: Path) -> None:
+async def test_state_is_refused_until_the_later_releases_have_run(sites: UpgradeSites, later_codes: list[Path]) -> None:
     expected = sites.unpack(RETIRED_VERSION)
     await check_is_refused_untouched(sites.berlin)
 
-    sites.use_code(previous_code)
-    await sites.start()
-    await sites.run(sites.berlin, "pair wait aa -t 30")
-    await sites.stop()
+    for code in later_codes:
+        sites.use_code(code)
+        await sites.start()
+        await sites.run(sites.berlin, "pair wait aa -t 30")
+        await sites.stop()
 
     sites.use_code(ROOT)
     await check_state_is_served(sites, expected)
@@ -89,23 +100,23 @@ async def test_state_of_a_crashed_array_is_refused_untouched(sites: UpgradeSites
     await check_is_refused_untouched(sites.berlin)
 
 
-async def test_backups_are_refused_until_the_previous_release_has_run(previous_code: Path, tmp_path: Path) -> None:
+async def test_backups_are_refused_until_the_later_releases_have_run(later_codes: list[Path], tmp_path: Path) -> None:
     unpack_backups(RETIRED_VERSION, tmp_path)
     async with source_and_vault(tmp_path) as (rome, oslo):
         await check_is_refused_untouched(oslo)
-        await take_over(oslo, previous_code)
-        await take_over(rome, previous_code)
+        await take_over(oslo, later_codes)
+        await take_over(rome, later_codes)
 
     await check_backups_continue(tmp_path)
 
 
 async def test_rolling_upgrade_of_inherited_state_loses_no_write(sites: UpgradeSites, previous_code: Path) -> None:
-    expected = sites.unpack(RETIRED_VERSION)
+    expected = sites.unpack(FrozenVersion.of(INTERMEDIATE_RELEASE))
     await check_rolling_upgrade(sites, expected, previous_code, ("paris", "berlin"))
 
 
 async def test_inherited_cluster_gets_automatic_failover_only_by_command(
-    sites: UpgradeSites, retired_code: Path, previous_code: Path, tmp_path_factory: pytest.TempPathFactory
+    sites: UpgradeSites, retired_code: Path, later_codes: list[Path], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     """The group has two quorum disks and two fence levels, which only the commands of 0.2.0 allowed."""
     berlin, paris = sites.both
@@ -120,7 +131,7 @@ async def test_inherited_cluster_gets_automatic_failover_only_by_command(
     for volume in ("db 1M", "q1 1M --quorum", "q2 1M --quorum"):
         await sites.run(berlin, f"volume add {volume} --active-passive --group shop")
 
-    for code in (retired_code, previous_code, ROOT):
+    for code in (retired_code, *later_codes, ROOT):
         await sites.stop()
         sites.use_code(code)
         await sites.start()
@@ -135,14 +146,14 @@ async def test_inherited_cluster_gets_automatic_failover_only_by_command(
 
 @pytest.mark.parametrize(("newer", "older"), [("berlin", "paris"), ("paris", "berlin")])
 async def test_peer_is_refused_until_it_runs_the_previous_release(
-    sites: UpgradeSites, retired_code: Path, previous_code: Path, newer: str, older: str
+    sites: UpgradeSites, retired_code: Path, later_codes: list[Path], newer: str, older: str
 ) -> None:
     async def find_refusals() -> list[Finding]:
         health = await sites[newer].fetch_health()
         return [each for each in health.findings if each.kind is Kind.INCOMPATIBLE]
 
     sites.unpack(RETIRED_VERSION)
-    await take_over(sites[newer], previous_code)
+    await take_over(sites[newer], later_codes)
     checked = await run_module("target", "config", "check", f"--state-dir={sites[newer].state}")
     assert checked.status == 2
     assert f"would cut off {older}, which last ran {RETIRED_RELEASE}" in checked.error
@@ -158,6 +169,7 @@ async def test_peer_is_refused_until_it_runs_the_previous_release(
     assert finding.detail == f"upgrade {older} to the version of {newer}, one release at a time"
 
     await sites[older].stop()
-    sites[older].root = previous_code
+    await take_over(sites[older], later_codes)
+    sites[older].root = later_codes[-1]
     await sites[older].start()
     await sites.linked()

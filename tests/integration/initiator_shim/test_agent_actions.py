@@ -367,17 +367,10 @@ async def test_challenge_waits_for_the_stop_of_another_service_but_not_for_ever(
     assert await node.run("start", CHALLENGE) == OK
 
 
-async def test_monitor_fails_an_unfinished_start_and_continues_that_of_0_4(node: FakeKernel) -> None:
-    node.parameters = f"lun=0 data={DATA.map}"
-    node.offline = {DATA.far}
+async def test_monitor_fails_an_unfinished_start(node: FakeKernel) -> None:
     assert await node.run("start") == OK
     state = node.directory / "pairvol-quorum.state"
     defender, _, _ = state.read_text().partition("\n")
-
-    state.write_text(f"{defender}\n{node.nexus(DATA.near)}\n")
-    node.offline = set()
-    assert await node.run("monitor") == OK
-    assert DATA.far in node.in_map
 
     state.write_text(f"{defender}\n")
     assert await node.run("monitor") == FAILED

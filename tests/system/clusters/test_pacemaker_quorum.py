@@ -42,7 +42,7 @@ from tests.system.clusters.quorum_cluster import (
     nodes_with_storage,
 )
 from tests.system.clusters.records import Disruption, missing, twice
-from tests.system.clusters.rolling_upgrade import PreviousCluster, switch_to_the_new_settings, upgrade_each_site
+from tests.system.clusters.rolling_upgrade import PreviousCluster, upgrade_each_site
 from tests.system.clusters.two_machines import empty_machines, set_up_cluster
 
 pytestmark = [pytest.mark.system, pytest.mark.asyncio(loop_scope="module")]
@@ -772,7 +772,7 @@ async def test_rolling_upgrade_loses_no_record_and_keeps_the_failover(
 ) -> None:
     async with empty_machines(tmp_path_factory.mktemp("old")) as sites:
         cluster = await set_up_cluster(sites, PreviousCluster)
-        for step in (upgrade_each_site, switch_to_the_new_settings, cut_owners_power):
+        for step in (upgrade_each_site, cut_owners_power):
             assert (await check_fault(cluster, step, record_property)).restarts == 1
 
 
