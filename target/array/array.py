@@ -62,6 +62,8 @@ class Array:
 
     The array owns ``storage``, and ``witness`` if the configuration has one. Only an array under test has ``faults``
     and ``portal_hooks``. Construct it in the event loop that runs it. Raises UserError.
+
+    With a state directory and ``should_wait_for_ports``, it starts even if it cannot listen at an address, and retries.
     """
 
     def __init__(
@@ -73,6 +75,8 @@ class Array:
         witness: WitnessClient | None = None,
         faults: FaultHooks | None = None,
         portal_hooks: PortalHooks | None = None,
+        *,
+        should_wait_for_ports: bool = True,
     ) -> None:
         serial = storage.metadata.serial
         config = replace(config, serial=serial, iqn=config.iqn or default_iqn(serial))
@@ -103,7 +107,7 @@ class Array:
         self.volumes = ServedVolumes(config, storage, self.server, visible_units, self._publish_pair_status)
         self.restores = Restores(self.volumes)
 
-        self.sockets = ListeningSockets(can_wait=storage.is_durable)
+        self.sockets = ListeningSockets(can_wait=should_wait_for_ports and storage.is_durable)
         self.remote = RemoteSites(self.volumes, storage.metadata, self.server, self._execute_call, self.sockets)
         if config.remote_copy is not None:
             self.remote.create_peer(config.remote_copy, secrets.link)
@@ -147,6 +151,8 @@ class Array:
         create_health: Callable[[Array], HealthSource],
         faults: FaultHooks | None = None,
         portal_hooks: PortalHooks | None = None,
+        *,
+        should_wait_for_ports: bool = True,
     ) -> Array:
         """Return an array on the state directory and the files of ``config``. Raises UserError."""
         # before any file is created
@@ -154,7 +160,16 @@ class Array:
         witness = load_configured_witness(config)
         storage = Storage.open(config)
         try:
-            return cls(config, storage, secrets, create_health, witness, faults, portal_hooks)
+            return cls(
+                config,
+                storage,
+                secrets,
+                create_health,
+                witness,
+                faults,
+                portal_hooks,
+                should_wait_for_ports=should_wait_for_ports,
+            )
         except BaseException:
             storage.close()
             raise

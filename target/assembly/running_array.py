@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from importlib import import_module
 
 from storage_model import checksum
@@ -69,16 +70,23 @@ class RunningArray:
 
 @asynccontextmanager
 async def running_array(
-    source: ConfigSource, config: ArrayConfig, testbed: Testbed | None = None
+    source: ConfigSource, config: ArrayConfig, testbed: Testbed | None = None, *, should_wait_for_ports: bool = True
 ) -> AsyncIterator[RunningArray]:
     """Run an array and its services until the block ends. Raises UserError, VolumeError or OSError.
 
-    ``config`` is the result of ``source.build()``. Only an array that allows faults has a ``testbed``.
+    ``config`` is the result of ``source.build()``. Only an array that allows faults has a ``testbed``. A service
+    should wait for its ports, because hosts may have other paths. A test should not, because it would then reach the
+    program that has the port.
     """
     if source.config_file or config.state_dir:
         import_deferred_modules()
 
-    running = _open(source, config) if testbed is None else _open_on_testbed(source, config, testbed)
+    open_array = partial(Array.open, create_health=HealthMonitor, should_wait_for_ports=should_wait_for_ports)
+    if testbed is None:
+        running = _open(open_array, source, config)
+    else:
+        running = _open_on_testbed(open_array, source, config, testbed)
+
     management = create_management(running.array, running.reloader)
     await running.array.start(management.execute_call)
 
@@ -123,14 +131,16 @@ def create_management(array: Array, reloader: Reloader) -> ManagementService:
     return ManagementService(array, reloader, load_handlers, create_backups)
 
 
-def _open(source: ConfigSource, config: ArrayConfig) -> RunningArray:
-    array = Array.open(config, HealthMonitor)
+def _open(open_array: partial[Array], source: ConfigSource, config: ArrayConfig) -> RunningArray:
+    array = open_array(config)
     return RunningArray(array, Reloader(array, source.build, source.read_file))
 
 
-def _open_on_testbed(source: ConfigSource, config: ArrayConfig, testbed: Testbed) -> RunningArray:
+def _open_on_testbed(
+    open_array: partial[Array], source: ConfigSource, config: ArrayConfig, testbed: Testbed
+) -> RunningArray:
     """Open an array with the testbed's faults. Restarts and reloads keep the volumes as the test has changed them."""
-    array = Array.open(testbed.volumes.amend(config), HealthMonitor, testbed.scsi_hooks, testbed.portal_hooks)
+    array = open_array(testbed.volumes.amend(config), faults=testbed.scsi_hooks, portal_hooks=testbed.portal_hooks)
     reloader = Reloader(array, lambda sources: testbed.volumes.amend(source.build(sources)), source.read_file)
     testbed.attach(array, reloader)
     return RunningArray(array, reloader)

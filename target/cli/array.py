@@ -52,11 +52,17 @@ class FaultControl(NamedTuple):
 
 @asynccontextmanager
 async def serving(
-    source: ConfigSource, config: ArrayConfig, testbed: Testbed | None, control: FaultControl | None
+    source: ConfigSource,
+    config: ArrayConfig,
+    testbed: Testbed | None,
+    control: FaultControl | None,
+    *,
+    should_wait_for_ports: bool = True,
 ) -> AsyncIterator[tuple[RunningArray, str]]:
     """Run the only array of this process. Yield it, and the URL of its fault control or "". Raises UserError."""
     log_accept_failures(log)
-    async with running_array(source, config, testbed) as running, _serve_fault_control(testbed, control) as url:
+    assembly = running_array(source, config, testbed, should_wait_for_ports=should_wait_for_ports)
+    async with assembly as running, _serve_fault_control(testbed, control) as url:
         tune_gc()
         async with reclaiming_memory():
             yield running, url

@@ -78,7 +78,7 @@ class IscsiArray:
         """The TCP ports at which initiators reach the array, directly or through a shim."""
 
     async def _start(self) -> None:
-        assembly = running_array(self._source, self._source.build(), self._testbed)
+        assembly = running_array(self._source, self._source.build(), self._testbed, should_wait_for_ports=False)
         self._running = await self._services.enter_async_context(assembly)
 
     async def _stop(self) -> None:

@@ -31,6 +31,7 @@ from target.emulator.device_profiles.files import SHIPPED
 from target.emulator.faults.injector import SetFault
 from target.emulator.faults.syntax import parse_faults, parse_seconds
 from target.iscsi.request_history import RequestRecord
+from target.network.listening_sockets import describe_listen_error
 from target.network.web_runner import WebRunner
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -81,7 +82,7 @@ async def serving_http_control(
             listener = await listen(runner.create_protocol, *address)
         except OSError as error:
             raise UserError(
-                f"--fault-control {format_address(address)}: cannot listen: {error.strerror}",
+                f"--fault-control {format_address(address)}: cannot listen: {describe_listen_error(error)}",
                 fix=fix_for_listening(error),
             ) from None
         with closing(listener):

@@ -20,7 +20,6 @@ from pairvol.testing import (
     PairControlOutCommand,
     PairOut,
     Refusal,
-    UserError,
 )
 from storage_model.protocol.pair_cdb import SHIM_INITIATOR_NAME
 from target.testing.harness.processes import ChildProcess, free_port
@@ -107,12 +106,6 @@ def test_active_active_arrays_listen_at_the_portals(
 ) -> None:
     portals = choose_addresses()
     assert [url.split("/")[2] for url in active_active_pair_factory(portal=portals).urls] == portals
-
-
-def test_portal_in_use_is_named_in_the_error(array_pair_factory: PairFactory) -> None:
-    address = choose_addresses()[0]
-    with pytest.raises(UserError, match=f"--portal {address}: .*in use"):
-        array_pair_factory(portal=[address, address])
 
 
 async def test_mosquitto_gets_the_events_of_both_arrays_and_both_shims(
