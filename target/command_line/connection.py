@@ -86,7 +86,26 @@ def find_selected_array(args: argparse.Namespace) -> str | None:
     """
     if args.array is not None or args.profile is not None:
         return FROM_PROFILE if args.array is None else str(args.array)
+    return _find_implied_array(args)
 
+
+def select_state_dir(args: argparse.Namespace) -> str:
+    """Return the directory of a command that works on the files of an existing array, which need not be running.
+
+    Without --state-dir, the array is that of :func:`find_selected_array`. Raises UserError if it is no directory.
+    """
+    array = args.state_dir or _find_implied_array(args) or str(default_state_dir())
+    if array == FROM_PROFILE or "://" in array or _may_be_site(array, find_profile()):
+        shown = re.sub(r"//.*@", "//", array)  # without a CHAP secret
+        raise UserError(
+            f"{args.verb} works on a state directory, and not on {shown}",
+            fix="run it on the array's machine, with -a STATE_DIR",
+        )
+    return str(array)
+
+
+def _find_implied_array(args: argparse.Namespace) -> str | None:
+    """Return the array that the environment or this machine's files select, or None."""
     instance = getattr(args, "instance", "") or os.environ.get("HORCMINST", "")
     if array := os.environ.get(f"PAIRVOL_ARRAY_{instance}", os.environ.get("PAIRVOL_ARRAY")):
         return array
@@ -136,8 +155,7 @@ def select_endpoints(array: str, flag: str, args: argparse.Namespace, rule: Site
         return endpoints if rule is SiteRule.ANY else endpoints[:1]
 
     # A bare word can be a site or a relative directory. Without --profile, an existing directory takes precedence.
-    may_be_site = "/" not in array and not os.path.isdir(array) and os.path.exists(path)
-    uses_profile = args.profile is not None or may_be_site or array.startswith(API_SCHEME)
+    uses_profile = args.profile is not None or _may_be_site(array, path) or array.startswith(API_SCHEME)
     if is_portal(array) or not uses_profile:
         return [Endpoint(array)]
 
@@ -147,6 +165,10 @@ def select_endpoints(array: str, flag: str, args: argparse.Namespace, rule: Site
         sites = " or ".join(endpoint.site for endpoint in endpoints)
         raise UserError(f"{flag} {array.rpartition('@')[2]}: profile {path} has no such site", fix=f"use {sites}")
     return named
+
+
+def _may_be_site(array: str, profile: Path) -> bool:
+    return "/" not in array and not os.path.isdir(array) and os.path.exists(profile)
 
 
 def _format_start(state_dir: str) -> str:

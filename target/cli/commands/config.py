@@ -10,7 +10,7 @@ from target.api.commands.configuration import CONFIG_SHOW, RELOAD, ReloadResult
 from target.api.protocol import JsonObject
 from target.command_line.client import array_command
 from target.command_line.command import SURPLUS_WORD, LocalCommand
-from target.command_line.connection import SiteRule
+from target.command_line.connection import SiteRule, select_state_dir
 from target.management.pair_control.exit_codes import OK
 
 
@@ -63,6 +63,10 @@ def _check(args: argparse.Namespace) -> int:
     from target.assembly.config_source import ConfigSource
     from target.cli.array import parse_fault_control
     from target.cli.check import check_start
+
+    # A file or volumes describe an array completely, as they do for pairvol serve.
+    if not (args.config or args.volume):
+        args.state_dir = select_state_dir(args)
 
     config = ConfigSource.from_options(args).build()
     parse_fault_control(args, config.allow_faults)

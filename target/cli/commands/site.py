@@ -50,7 +50,7 @@ from target.api.protocol import DEFAULT_API_PORT
 from target.cli.commands.setup import add_state_arguments, add_store_arguments, check_store_arguments, run_setup
 from target.command_line.client import Call, array_command, choosing_command
 from target.command_line.command import LocalCommand
-from target.command_line.connection import SiteRule
+from target.command_line.connection import SiteRule, select_state_dir
 from target.runtime.output.blocks import BAD, GOOD, Block, Cell, Output, Styled, Table
 
 _EPILOG = """\
@@ -232,6 +232,11 @@ def _choose_rekey(args: argparse.Namespace) -> Call[Any, Any]:
     return Call(LINK_REKEY, _format_rekey) if args.name == "link" else Call(CREDENTIAL_ROTATE, _format_rotation)
 
 
+def _print_token(args: argparse.Namespace) -> int:
+    args.state_dir = select_state_dir(args)
+    return run_setup(args)
+
+
 COMMANDS = [
     choosing_command(
         "site list",
@@ -265,7 +270,7 @@ COMMANDS = [
         lambda parser: parser.add_argument("name", metavar="SITE", help="the other site"),
     ),
     choosing_command("site rekey", "replace generated certificates or secrets", _choose_rekey, _add_rekey_arguments),
-    LocalCommand("site token", "print a new join token for the second site", run_setup, add_state_arguments),
+    LocalCommand("site token", "print a new join token for the second site", _print_token, add_state_arguments),
     array_command(
         CREDENTIAL_REVOKE,
         "invalidate a join token",
