@@ -176,7 +176,10 @@ class Listener:
 
         try:
             reader, writer = await self._open_streams(connection)
-            await self._serve(Client(reader, writer, connection.host, admit))
+            try:
+                await self._serve(Client(reader, writer, connection.host, admit))
+            finally:
+                writer.transport.abort()  # TLS would notice the abort below too late for the writer's finalizer
         except ssl.SSLError as error:
             if self._failures.should_log(connection.host):
                 text = "%s: client %s: TLS failed (%s); if that is a site, it lacks the current token"
@@ -185,7 +188,7 @@ class Listener:
             log.debug("%s: connection from %s ended: %s", self._name, connection.host, describe_network_error(error))
         finally:
             deadline.cancel()
-            connection.abort()  # before the writer's finalizer would warn
+            connection.abort()
 
     async def _open_streams(self, connection: _Connection) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Read the preamble, perform the TLS handshake if there is a context, and return the streams."""
