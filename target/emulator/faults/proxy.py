@@ -106,7 +106,10 @@ class LinkProxy:
         if self._cut_mode is CutMode.RESET or len(self._relays) >= _MAX_CONNECTIONS:
             writer.transport.abort()
             return
-        self._relays.add(asyncio.create_task(self._relay(reader, writer)))
+
+        relay = asyncio.create_task(self._relay(reader, writer))
+        relay.add_done_callback(lambda _: writer.transport.abort())  # a cut can cancel it before its first step
+        self._relays.add(relay)
 
     async def _relay(self, client_reader: asyncio.StreamReader, client_writer: asyncio.StreamWriter) -> None:
         target_writer: asyncio.StreamWriter | None = None
@@ -116,9 +119,8 @@ class LinkProxy:
             target_reader, target_writer = await asyncio.open_connection(*self.target)
             await self._pump_both(client_reader, client_writer, target_reader, target_writer)
         except OSError:
-            pass  # the target is down; the client's connection is aborted below
+            pass  # the target is down; the client's connection ends with this task
         finally:
-            client_writer.transport.abort()
             if target_writer is not None:
                 target_writer.transport.abort()
 

@@ -137,3 +137,20 @@ async def test_close_drops_a_stalled_connection(proxy: LinkProxy) -> None:
 
     assert await dropped(reader)
     writer.close()
+
+
+async def test_cut_resets_a_connection_whose_relay_has_not_started(
+    proxy: LinkProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add_relay = proxy._relays.add
+    relays = []  # they keep their connections from the garbage collector
+
+    def add_and_cut(relay: asyncio.Task[None]) -> None:
+        relays.append(relay)
+        add_relay(relay)
+        proxy.cut(CutMode.RESET)
+
+    monkeypatch.setattr(proxy._relays, "add", add_and_cut)
+    reader, writer = await asyncio.open_connection(*proxy.address)
+    assert await dropped(reader)
+    writer.close()
