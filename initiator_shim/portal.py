@@ -24,7 +24,7 @@ from storage_model.options.address import Address
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
 from storage_model.process.input_throttle import InputThrottle
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
-from storage_model.process.tcp import listen
+from storage_model.process.tcp import close_server, listen
 from storage_model.protocol.pair_cdb import is_host_name
 
 # Each host connection also needs a socket to the array. Together they stay below the usual limit of 1024 file
@@ -112,6 +112,7 @@ class ShimPortal:
         self.receive_buffer = memoryview(bytearray(RECEIVE_BUFFER_BYTES))  # shared by all connections
         self._splice_pipe: SplicePipe | None = None
         self._server: asyncio.Server | None = None
+        self._is_stopping = False
         self._connections: set[RelayedConnection] = set()
         self._limits: ConnectionLimits[RelayedConnection] = ConnectionLimits(
             CONNECTION_LIMITS, lambda connection: not connection.relay.initiator_name, RelayedConnection.evict
@@ -140,8 +141,9 @@ class ShimPortal:
 
     async def stop(self) -> None:
         """Close every connection, then wait a bounded time for running arbitrations to withdraw their claims."""
+        self._is_stopping = True
         if self._server is not None:
-            self._server.close()
+            close_server(self._server)
         self._withdrawals.clear()
         for connection in list(self._connections):
             connection.close("shutting down")
@@ -170,6 +172,8 @@ class ShimPortal:
     def admit(self, connection: RelayedConnection) -> None:
         self._connections.add(connection)
         self._limits.admit(connection.host, connection)
+        if self._is_stopping:  # it was accepted just before the stop
+            connection.close("shutting down")
 
     def admit_session(self, connection: RelayedConnection) -> str:
         """Count a host's new session against the session limits. Return "" if it is admitted, else the reason why not.

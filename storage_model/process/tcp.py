@@ -56,6 +56,24 @@ async def listen(new_protocol: Callable[[], asyncio.BaseProtocol], host: str, po
     return server
 
 
+def close_server(server: asyncio.Server) -> None:
+    """Refuse new connections and free the port at once. Connections that are already accepted reach their protocol.
+
+    asyncio creates the transport of a connection in the iteration after the accept. If the server is closed by then,
+    that fails, and the socket stays open until the garbage collector finds it.
+    """
+    if not isinstance(server, asyncio.Server):  # that of a simulated network
+        server.close()
+        return
+
+    loop = server.get_loop()
+    for sock in server.sockets:
+        loop.remove_reader(sock.fileno())
+        with suppress(OSError):  # it has not listened yet
+            sock.shutdown(socket.SHUT_RDWR)
+    loop.call_soon(server.close)
+
+
 def get_remote_host(transport: asyncio.BaseTransport) -> str:
     """Return the IP address of the other end, or "" if it has already disconnected."""
     address = transport.get_extra_info("peername")

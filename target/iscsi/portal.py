@@ -14,6 +14,7 @@ from storage_model.options.address import Address, split_address
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
 from storage_model.process.input_throttle import InputThrottle
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
+from storage_model.process.tcp import close_server
 from storage_model.protocol.pair_cdb import is_host_name, is_shim_name
 from storage_model.protocol.pair_status import PairStatus
 from target.iscsi.access import AccessControl, AccessRule
@@ -301,7 +302,7 @@ class IscsiPortal:
         for listener in self._listeners:
             listener.close()
         for server in self._servers:
-            server.close()
+            close_server(server)
 
     async def _wait_closed(self, seconds: float) -> None:
         closings = [asyncio.ensure_future(connection.closed.wait()) for connection in self._connections]

@@ -19,7 +19,7 @@ from storage_model.options.address import Address
 from storage_model.process.connection_limits import EvictingPool
 from storage_model.process.input_throttle import InputThrottle, lift_throttle
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimitedLog
-from storage_model.process.tcp import HTTP_CONNECTION_LIMITS, listen
+from storage_model.process.tcp import HTTP_CONNECTION_LIMITS, close_server, listen
 from target.network.dialer import describe_network_error
 from target.network.listening_sockets import ListeningSocket, ListeningSockets, Purpose
 from target.runtime.background_tasks import RunningTasks
@@ -118,8 +118,10 @@ class Listener:
 
     def stop_listening(self) -> None:
         """Close the listening socket. Established connections continue."""
-        if self._server is not None:
+        if isinstance(self._server, ListeningSocket):
             self._server.close()
+        elif self._server is not None:
+            close_server(self._server)
         self._server = None
 
     def _accept_if_listening(self, accepted: socket.socket) -> None:

@@ -18,7 +18,7 @@ from enum import StrEnum
 
 from storage_model.errors import UserError, fix_for_listening
 from storage_model.options.address import Address
-from storage_model.process.tcp import bind, start_accepting
+from storage_model.process.tcp import bind, close_server, start_accepting
 
 log = logging.getLogger("pairvol.network")
 
@@ -98,7 +98,7 @@ class ListeningSocket:
 
     def _close_server(self) -> None:
         if self._server is not None:
-            self._server.close()
+            close_server(self._server)
         self._server = None
 
 

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 from enum import Enum
 
+from storage_model.process.tcp import close_server
 from target.runtime.background_tasks import RunningTasks
 
 _READ_BYTES = 262144
@@ -99,7 +100,7 @@ class LinkProxy:
     async def close(self) -> None:
         if self._server is not None:
             # Not wait_closed(): from Python 3.12 on, it waits for every connection, also for one that is stalled.
-            self._server.close()
+            close_server(self._server)
         await self._relays.stop()
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

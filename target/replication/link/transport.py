@@ -547,7 +547,9 @@ class LinkTransport:
     def admit(self, connection: LinkConnection, address: str) -> None:
         """Register a new connection. If too many are in the handshake, evict the oldest from the busiest address."""
         self.connections[connection] = address
-        if self._disabled_reason:
+        if self._server is not None and self._server.is_closed:  # it was accepted just before the close
+            asyncio.get_running_loop().call_soon(connection.disconnect, "this array is shutting down")
+        elif self._disabled_reason:
             asyncio.get_running_loop().call_soon(connection.reject, self._disabled_reason)
         waiting = {other: host for other, host in self.connections.items() if not other.is_established}
         if len(waiting) > _MAX_UNAUTHENTICATED:

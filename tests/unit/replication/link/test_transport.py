@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import socket
 import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
@@ -19,6 +20,7 @@ from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, VERSIONS, Adve
 from storage_model.protocol.link_frames import HEADER_LENGTH, Answer, Frame, FrameStream, FrameType
 from storage_model.volume import MediumFailure
 from target.replication.link import protocol
+from target.replication.link.connection import LinkConnection
 from target.replication.link.interface import LinkDown
 from target.replication.link.protocol import LinkFailed, LinkOpened, LinkProtocol
 from target.replication.link.transport import LinkTransport
@@ -512,3 +514,23 @@ def test_the_lower_serial_number_dials() -> None:
 
     assert LinkTransport(HELLO_A, lambda hello: None, nothing, nothing).is_dialer
     assert not LinkTransport(HELLO_B, lambda hello: None, nothing, nothing).is_dialer
+
+
+async def test_connection_that_is_accepted_just_before_the_close_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    link = End(HELLO_B).transport
+    await link.start(("127.0.0.1", 0), ("127.0.0.1", 1))
+    reasons: list[str] = []
+    disconnect = LinkConnection.disconnect
+
+    def record(connection: LinkConnection, reason: str) -> None:
+        reasons.append(reason)
+        disconnect(connection, reason)
+
+    monkeypatch.setattr(LinkConnection, "disconnect", record)
+    with socket.create_connection(get_listen_address(link)):
+        # In one iteration, a timer that is due runs after the callbacks of the readable sockets.
+        asyncio.get_running_loop().call_later(0, link.close)
+        await wait_until(lambda: reasons, what="the disconnection")
+
+    assert reasons == ["this array is shutting down"]
+    await link.stop()

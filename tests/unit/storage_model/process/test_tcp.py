@@ -4,14 +4,14 @@ import asyncio
 import os
 import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 
 import pytest
 
 from initiator_shim.control_session import ControlSession
 from initiator_shim.portal import ShimPortal
 from storage_model.options.address import Address, is_loopback
-from storage_model.process.tcp import connect_loopback
+from storage_model.process.tcp import close_server, connect_loopback, listen
 from target.testing.harness.waiting import wait_until
 from tests.support.relay_bench import HOST_NAME, TARGET, login_request, wire
 
@@ -109,3 +109,38 @@ async def test_ipv6_loopback_connects() -> None:
     listening = socket.create_server(("::1", 0), family=socket.AF_INET6)
     with listening, await connect_loopback("::1", listening.getsockname()[1]) as sock:
         assert sock.getpeername()[:2] == listening.getsockname()[:2]
+
+
+async def test_connection_that_is_accepted_just_before_the_close_reaches_its_protocol() -> None:
+    transports: list[asyncio.BaseTransport] = []
+
+    class Recorder(asyncio.Protocol):
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            transports.append(transport)
+            transport.close()
+
+    server = await listen(Recorder, "127.0.0.1", 0)
+    with socket.create_connection(server.sockets[0].getsockname()):
+        # In one iteration, a timer that is due runs after the callbacks of the readable sockets.
+        asyncio.get_running_loop().call_later(0, close_server, server)
+        await wait_until(lambda: transports, what="the connection")
+
+
+async def test_closed_server_frees_its_port_at_once() -> None:
+    server = await listen(asyncio.Protocol, "127.0.0.1", 0)
+    address = server.sockets[0].getsockname()
+
+    close_server(server)
+
+    socket.create_server(address).close()
+    await server.wait_closed()
+
+
+async def test_shim_closes_a_connection_that_it_has_accepted_just_before_its_stop() -> None:
+    async with shim_of(Address("127.0.0.1", 1), "127.0.0.1") as (portal, address):
+        reader, writer = await asyncio.open_connection(sock=socket.create_connection(address))
+        assert not portal._connections
+
+    with closing(writer):
+        async with asyncio.timeout(5):  # less than the time limit of a login
+            assert await reader.read() == b""
