@@ -31,6 +31,7 @@ class SentRequest:
     time: float
     portal: Address
     initiator: str
+    isid: bytes
     lun: int
     type: RequestType
     cdb: bytes
@@ -64,16 +65,20 @@ class JournaledSession:
     ``is_retrying`` means that the caller repeats a command after a unit attention, which the test then does not see.
     """
 
-    def __init__(self, session: IscsiSession, portal: Address, initiator_name: str, *, is_retrying: bool) -> None:
+    def __init__(
+        self, session: IscsiSession, portal: Address, initiator_name: str, isid: bytes, *, is_retrying: bool
+    ) -> None:
         self._is_retrying = is_retrying
         self._session = session
         self._portal = portal
         self._initiator_name = initiator_name
+        self._isid = isid
 
     async def execute(
         self, lun: int, cdb: bytes, data_out: Buffer = b"", data_in_length: int = 0, timeout: float = 30.0
     ) -> ScsiOutcome:
-        with self._record(lun, identify_command(cdb), cdb, bytes(data_out[:_PARAMETER_BYTES])) as sent:
+        command = identify_command(cdb.ljust(2, b"\0"))  # a vendor-specific CDB can have one byte
+        with self._record(lun, command, cdb, bytes(data_out[:_PARAMETER_BYTES])) as sent:
             outcome = await self._session.execute(lun, cdb, data_out, data_in_length, timeout)
             sense = Sense(outcome.sense) if parse_sense(outcome) else None
             sent.outcome = _describe(outcome.status, sense)
@@ -91,7 +96,7 @@ class JournaledSession:
     def _record(
         self, lun: int, request: RequestType, cdb: bytes = b"", parameters: bytes = b""
     ) -> Iterator[SentRequest]:
-        sent = SentRequest(time.time(), self._portal, self._initiator_name, lun, request, cdb, parameters)
+        sent = SentRequest(time.time(), self._portal, self._initiator_name, self._isid, lun, request, cdb, parameters)
         for journal in _journals:
             journal.append(sent)
         try:

@@ -13,7 +13,6 @@ import re
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Self, TypeAlias
@@ -28,10 +27,10 @@ from initiator_shim.disk_commands import DiskCommands
 from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.logical_units import read_relative_target_port
-from initiator_shim.initiator.session_errors import CommandRejected, MalformedReply, SessionLost
+from initiator_shim.initiator.session_errors import CommandRejected, SessionLost
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import DEFAULT_INITIATOR_NAME, IscsiSession
-from initiator_shim.named_commands import ScsiRequest, build_command
+from initiator_shim.named_commands import BlockSize, ScsiRequest, build_command
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.options.secret import make_secret
@@ -88,11 +87,13 @@ class ScsiStatusError(RuntimeError):
     """A status other than GOOD and CHECK CONDITION; pyscsi's own device raises a bare RuntimeError for these."""
 
     def __init__(self, status: int) -> None:
-        self.status = status  # ``args`` stays as the caller gave it, because pickle passes it to the constructor
+        # ``args`` stays as the caller gave it, because pickle passes it to the constructor.
+        self.status = ScsiStatus(status) if status in ScsiStatus._value2member_map_ else status
 
     def __str__(self) -> str:
-        is_known = self.status in ScsiStatus._value2member_map_
-        return ScsiStatus(self.status).name.replace("_", " ") if is_known else f"status {self.status:02X}h"
+        if isinstance(self.status, ScsiStatus):
+            return self.status.name.replace("_", " ")
+        return f"status {self.status:02X}h"
 
 
 class ReservationConflict(ScsiStatusError):
@@ -147,9 +148,11 @@ class Device(DiskCommands):
     - ``timeout``: the time limit in seconds for the login and for each command.
     - ``digests``: whether to require header and data digests.
     - ``clear_unit_attention``: whether to clear the unit attentions after each login with TEST UNIT READY, as libiscsi
-      does. The first login then also reads the block size. A function that receives the device can do that instead.
+      does. A function that receives the device can clear them instead.
     - ``retry_unit_attention``: whether to repeat a command that gets a unit attention, as an operating system does.
     - ``rewrite``: a function that receives each outgoing PDU, and returns a PDU, a list of PDUs, or the bytes to send.
+    - ``block_size``: the disk's block size in bytes, or a function that returns it. Without it, the first named command
+      that transfers blocks is preceded by READ CAPACITY, whose failure raises an exception even in :meth:`send`.
     """
 
     # pyscsi scripts expect the exceptions as attributes of the device.
@@ -168,7 +171,9 @@ class Device(DiskCommands):
         clear_unit_attention: "bool | Callable[[Device], None]" = True,
         retry_unit_attention: bool = False,
         rewrite: Rewrite = lambda pdu: pdu,
+        block_size: int | BlockSize | None = None,
     ) -> None:
+        super().__init__(block_size)
         self.url, account = _split_account(url, chap)
         unit = parse_unit_url(self.url, "device")
         if unit.target_name is None or unit.lun is None:
@@ -221,7 +226,7 @@ class Device(DiskCommands):
             raise
         self._loop = loop
         self._journaled = JournaledSession(
-            self._session, self._portal, self.initiator_name, is_retrying=self._retries_unit_attention
+            self._session, self._portal, self.initiator_name, self.isid, is_retrying=self._retries_unit_attention
         )
 
         try:
@@ -229,9 +234,6 @@ class Device(DiskCommands):
                 self._clear_unit_attention(self)
             elif self._clear_unit_attention:
                 loop.run(execute_with_ua_retry(self._journaled, self._lun, _TEST_UNIT_READY, b"", 0, self._timeout))
-                # Later, the READ CAPACITY could take a unit attention that the test expects for its own command.
-                with suppress(CheckCondition, ScsiStatusError, MalformedReply):
-                    _ = self.block_size
         except BaseException:
             self.kill()
             raise
@@ -402,7 +404,7 @@ def _check_status(cdb: bytes, outcome: ScsiOutcome) -> None:
         if cdb[0] == PAIR_CONTROL_OUT and error.refusal is not None:
             error.add_note(f"The array has refused the pair command: {error.refusal.text}.")
         else:
-            error.add_note(f"{identify_command(cdb)}: {error.sense.description}")
+            error.add_note(f"{identify_command(cdb.ljust(2, bytes(1)))}: {error.sense.description}")
         raise error
     if outcome.status == ScsiStatus.RESERVATION_CONFLICT:
         raise ReservationConflict

@@ -6,7 +6,6 @@ reservation commands has the prefix ``pr_``, and a VPD page has the prefix ``vpd
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from functools import cached_property
 from typing import Any
 
 from pyscsi.pyscsi.scsi_cdb_readcapacity10 import ReadCapacity10
@@ -22,6 +21,7 @@ from initiator_shim.disk_replies import (
     decode_text,
 )
 from initiator_shim.initiator.session_errors import MalformedReply
+from initiator_shim.named_commands import BlockSize
 from initiator_shim.pyscsi_commands import PersistentReserveIn, check_field, encode_fields
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
@@ -38,10 +38,12 @@ from storage_model.standards.scsi_pages import (
 )
 from storage_model.standards.scsi_persistent_reservation import Capabilities, FullStatus
 from storage_model.standards.scsi_sense import Sense
+from storage_model.volume import Buffer
 
 _REPORT_LUNS_BYTES = 8 + 8 * 16384
 _MODE_HEADER_BYTES = 8
 _CHANGEABLE_VALUES = 1
+_PAGE_CODE = 0x3F
 
 
 class DiskCommands(ABC):
@@ -50,6 +52,9 @@ class DiskCommands(ABC):
     They raise CheckCondition, ReservationConflict or ScsiStatusError unless the status is GOOD. They raise UserError if
     a value does not fit its field, and SessionError for a timeout, a lost connection or a malformed reply.
     """
+
+    def __init__(self, block_size: int | BlockSize | None) -> None:
+        self._block_size = block_size
 
     @abstractmethod
     def _run(self, name: str, **arguments: Any) -> bytes:
@@ -63,14 +68,15 @@ class DiskCommands(ABC):
 
     # Data
 
-    @cached_property
+    @property
     def block_size(self) -> int:
-        """The size of a logical block in bytes. If the login has not found it, the first use sends READ CAPACITY."""
-        data = _check_length("READ CAPACITY(10)", self._run("READ CAPACITY(10)"), 8)
-        size: int = ReadCapacity10.unmarshall_datain(data)["block_length"]
-        if not size:
+        """The size of a logical block in bytes. Unless the device was given it, the first use sends READ CAPACITY."""
+        if self._block_size is None:
+            data = _check_length("READ CAPACITY(10)", self._run("READ CAPACITY(10)"), 8)
+            self._block_size = int(ReadCapacity10.unmarshall_datain(data)["block_length"]) or None
+        if self._block_size is None:
             raise MalformedReply("READ CAPACITY(10): the block size is 0")
-        return size
+        return self._block_size() if callable(self._block_size) else self._block_size
 
     def test_unit_ready(self) -> None:
         """Send TEST UNIT READY."""
@@ -78,26 +84,28 @@ class DiskCommands(ABC):
 
     def read(self, lba: int, blocks: int = 1, *, fua: bool = False) -> bytes:
         """Return logical blocks. The command is READ(10) if the range fits that CDB, and otherwise READ(16)."""
-        return self._run(_choose_cdb("READ", lba, blocks), lba=lba, blocks=blocks, fua=fua)
+        name = _choose_cdb("READ", lba, blocks)
+        return _check_length(name, self._run(name, lba=lba, blocks=blocks, fua=fua), blocks * self.block_size)
 
-    def write(self, lba: int, data: bytes, *, fua: bool = False) -> None:
+    def write(self, lba: int, data: Buffer, *, fua: bool = False) -> None:
         """Write whole logical blocks. The command is WRITE(10) if the range fits that CDB, and otherwise WRITE(16)."""
-        self._run(_choose_cdb("WRITE", lba, self._count_blocks("data", data)), lba=lba, write=bytes(data), fua=fua)
+        self._run(_choose_cdb("WRITE", lba, self._check_blocks("data", data)), lba=lba, write=bytes(data), fua=fua)
 
     def synchronize_cache(self, lba: int = 0, blocks: int = 0) -> None:
-        """Flush a range of blocks to the medium. With ``blocks=0``, it extends to the last block."""
+        """Flush a range of blocks from the write cache. With ``blocks=0``, it extends to the last block."""
         self._run(_choose_cdb("SYNCHRONIZE CACHE", lba, blocks), lba=lba, blocks=blocks)
 
-    def compare_and_write(self, lba: int, expected: bytes, new: bytes, *, fua: bool = False) -> None:
+    def compare_and_write(self, lba: int, expected: Buffer, new: Buffer, *, fua: bool = False) -> None:
         """Write the blocks ``new`` if the disk has ``expected`` there, as one atomic operation.
 
         After a miscompare, ``sense.information`` of the exception is the offset of the first byte that differs.
         """
-        if self._count_blocks("expected", expected) != self._count_blocks("new", new):
+        if self._check_blocks("expected", expected) != self._check_blocks("new", new):
             raise UserError(f"new has {len(new)} bytes, but must be as long as expected, which has {len(expected)}")
-        self._run("COMPARE AND WRITE", lba=lba, write=bytes(expected) + new, fua=fua)
+        self._run("COMPARE AND WRITE", lba=lba, write=bytes(expected) + bytes(new), fua=fua)
 
-    def _count_blocks(self, argument: str, data: bytes) -> int:
+    def _check_blocks(self, argument: str, data: Buffer) -> int:
+        """Return the number of blocks in ``data``, which must be whole ones."""
         if not isinstance(data, bytes | bytearray | memoryview):
             raise UserError(f"{argument} must be bytes, such as bytes(512), not {type(data).__name__}")
         if not data or len(data) % self.block_size:
@@ -106,9 +114,9 @@ class DiskCommands(ABC):
 
     # Provisioning
 
-    def write_same(self, lba: int, blocks: int, data: bytes, *, unmap: bool = False) -> None:
+    def write_same(self, lba: int, blocks: int, data: Buffer, *, unmap: bool = False) -> None:
         """Fill a range with the one block ``data``, by WRITE SAME(16). With ``unmap``, the disk may deallocate it."""
-        if self._count_blocks("data", data) != 1:
+        if self._check_blocks("data", data) != 1:
             raise UserError(f"data has {len(data)} bytes, but must be one block of {self.block_size} bytes")
         self._run("WRITE SAME(16)", lba=lba, blocks=blocks, write=bytes(data), unmap=unmap)
 
@@ -118,7 +126,10 @@ class DiskCommands(ABC):
 
     def get_lba_status(self, lba: int = 0) -> list[LbaStatus]:
         """Return the ranges from ``lba`` on. The disk chooses how many, but returns at least one."""
-        return LbaStatus.decode_list(_check_length("GET LBA STATUS", self._run("GET LBA STATUS", lba=lba), 24))
+        ranges = LbaStatus.decode_list(self._run("GET LBA STATUS", lba=lba))
+        if not ranges:
+            raise MalformedReply("GET LBA STATUS: the reply has no descriptor")
+        return ranges
 
     # Identity
 
@@ -127,10 +138,8 @@ class DiskCommands(ABC):
         return InquiryData.decode(_check_length("INQUIRY", self._run("INQUIRY", read=96), 36))
 
     def read_capacity(self) -> Capacity:
-        """Return the result of READ CAPACITY(16), and update :attr:`block_size`."""
-        capacity = Capacity.decode(_check_length("READ CAPACITY(16)", self._run("READ CAPACITY(16)", read=32), 12))
-        self.block_size = capacity.block_size or self.block_size
-        return capacity
+        """Return the result of READ CAPACITY(16)."""
+        return Capacity.decode(_check_length("READ CAPACITY(16)", self._run("READ CAPACITY(16)", read=32), 12))
 
     def report_luns(self) -> list[int]:
         """Return the target's LUNs in ascending order."""
@@ -146,7 +155,9 @@ class DiskCommands(ABC):
 
     def vpd_page(self, page: VpdPage | int) -> bytes:
         """Return any VPD page with its header."""
-        return self._receive("INQUIRY", slice(2, 4), page_code=page)
+        data = self._receive("INQUIRY", slice(2, 4), page_code=page)
+        _check_page("INQUIRY", data[1], page)
+        return data
 
     def vpd_supported_pages(self) -> list[int]:
         """Return the codes of the disk's VPD pages, which compare equal to the members of :class:`VpdPage`."""
@@ -166,7 +177,7 @@ class DiskCommands(ABC):
 
     def vpd_logical_block_provisioning(self) -> Provisioning:
         """Return the commands with which the disk deallocates blocks."""
-        return Provisioning.decode(self.vpd_page(VpdPage.LOGICAL_BLOCK_PROVISIONING))
+        return Provisioning.decode(_check_length("INQUIRY", self.vpd_page(VpdPage.LOGICAL_BLOCK_PROVISIONING), 8))
 
     # Mode and log pages
 
@@ -195,10 +206,14 @@ class DiskCommands(ABC):
         control = _CHANGEABLE_VALUES if changeable else 0
         data = self._receive("MODE SENSE(10)", slice(0, 2), page_code=page_code or ALL_PAGES, pc=control, dbd=True)
 
-        if page_code != NO_PAGE:
-            block_descriptor_bytes = int.from_bytes(data[6:8])  # a disk may ignore DBD
-            data = data[_MODE_HEADER_BYTES + block_descriptor_bytes :]
-        return _check_length(f"MODE SENSE(10) for {field.name}", data, offset + 1)
+        if page_code == NO_PAGE:
+            return _check_length("MODE SENSE(10)", data, _MODE_HEADER_BYTES)
+
+        block_descriptor_bytes = int.from_bytes(data[6:8])  # a disk may ignore DBD
+        page = data[_MODE_HEADER_BYTES + block_descriptor_bytes :]
+        _check_length(f"MODE SENSE(10) for {field.name}", page, offset + 1)
+        _check_page("MODE SENSE(10)", page[0] & _PAGE_CODE, page_code)
+        return page
 
     def log_supported_pages(self) -> list[int]:
         """Return the codes of the disk's log pages, which compare equal to the members of :class:`LogPage`."""
@@ -212,7 +227,9 @@ class DiskCommands(ABC):
         return {code: int.from_bytes(value) for code, value in parameters.items()}
 
     def _read_log_page(self, page: int) -> bytes:
-        return self._receive("LOG SENSE", slice(2, 4), page_code=page, pc=PageControl.CUMULATIVE)[4:]
+        data = self._receive("LOG SENSE", slice(2, 4), page_code=page, pc=PageControl.CUMULATIVE)
+        _check_page("LOG SENSE", data[0] & _PAGE_CODE, page)
+        return data[4:]
 
     # ALUA
 
@@ -325,6 +342,11 @@ def _check_length(name: str, data: bytes, length: int) -> bytes:
     if len(data) < length:
         raise MalformedReply(f"{name}: the reply has only {len(data)} of {length} bytes")
     return data
+
+
+def _check_page(name: str, returned: int, requested: int) -> None:
+    if returned != requested:
+        raise MalformedReply(f"{name}: the reply has the page {returned:02X}h, and not {requested:02X}h")
 
 
 def _check_mode_field(field: ModeField) -> ModeField:

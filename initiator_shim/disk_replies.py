@@ -139,7 +139,7 @@ class LbaStatus:
     @classmethod
     def decode_list(cls, data: bytes) -> list[Self]:
         """Decode GET LBA STATUS data. A truncated last descriptor is ignored."""
-        complete = data[: len(data) - (len(data) - 8) % 16]
+        complete = data[: 8 + max(len(data) - 8, 0) // 16 * 16]
         descriptors = GetLBAStatus.unmarshall_datain(complete)["lbas"]
         return [cls(each["lba"], each["num_blocks"], each["p_status"]) for each in descriptors]
 

@@ -179,8 +179,16 @@ _LAYOUTS: dict[str, Layout] = {
     "WRITE SAME(16)": _get_layout(WriteSame16),
 }
 _PARAMETER_LISTS = {
-    "UNMAP": "lba blocks",
-    "PERSISTENT RESERVE OUT": "reservation_key service_action_reservation_key aptpl all_tg_pt spec_i_pt to unreg",
+    "UNMAP": ("lba", "blocks"),
+    "PERSISTENT RESERVE OUT": (
+        "reservation_key",
+        "service_action_reservation_key",
+        "aptpl",
+        "all_tg_pt",
+        "spec_i_pt",
+        "to",
+        "unreg",
+    ),
 }
 """The fields from which a parameter list is built. The other commands take theirs as bytes."""
 
@@ -190,7 +198,7 @@ STANDARD_COMMANDS = {str(each): each for each in COMMANDS.values() if each.name 
 
 def list_fields(command: RequestType) -> list[str]:
     """Return the fields that :func:`build_command` accepts for a command."""
-    return [*_LAYOUTS[command.name], *_PARAMETER_LISTS.get(command.name, "").split()]
+    return [*_LAYOUTS[command.name], *_PARAMETER_LISTS.get(command.name, ())]
 
 
 def decode_fields(cdb: bytes) -> dict[str, int]:

@@ -217,7 +217,8 @@ class PersistentReserveOut(_Command):
         unreg = bool(check_field("unreg", unreg, 1))
 
         if to is None and not unreg:
-            others = b"".join(_encode_transport_id("spec_i_pt", each) for each in spec_i_pt)
+            nexuses = spec_i_pt if isinstance(spec_i_pt, Sequence) else [spec_i_pt]
+            others = b"".join(_encode_transport_id("spec_i_pt", each) for each in nexuses)
             parameter_list = BasicParameters(key, action_key, bool(others), all_tg_pt, aptpl, others).encode()
         elif service_action != PrOutAction.REGISTER_AND_MOVE or all_tg_pt or spec_i_pt:
             raise UserError(

@@ -16,6 +16,7 @@ from storage_model.standards.scsi_copy import ExtendedCopy, ReceiveCopyResults
 from storage_model.standards.scsi_sanitize import Sanitize
 from storage_model.standards.scsi_sense import Sense
 from storage_model.standards.scsi_sense_codes import format_sense
+from storage_model.standards.scsi_sense_codes import normalise_words as normalise_words
 from storage_model.standards.scsi_task import TaskFunction
 
 
@@ -181,11 +182,6 @@ def decode_allocation_length(cdb: bytes) -> int | None:
     return None if field is None else int.from_bytes(cdb[field])
 
 
-def normalise_words(name: str) -> str:
-    """Reduce a name to its upper-case letters and digits, so that ``read_10`` equals ``READ(10)``."""
-    return re.sub("[^A-Z0-9]", "", name.upper())
-
-
 @cache
 def _index_names() -> dict[str, frozenset[RequestType]]:
     """Return the requests that each accepted name selects."""
@@ -249,6 +245,7 @@ class ReceivedRequest:
     ranges: Iterable[tuple[int, int]] = ()
     page: tuple[int, int] | None = None
     """The page code and subpage code of a command that reads a VPD, mode or log page."""
+    isid: bytes = b""
 
 
 def shorten_host(initiator_name: str) -> str:

@@ -13,6 +13,7 @@ from storage_model.standards.scsi_sense_codes import AscAscq as AscAscq
 from storage_model.standards.scsi_sense_codes import SenseKey as SenseKey
 from storage_model.standards.scsi_sense_codes import format_sense as format_sense
 from storage_model.standards.scsi_sense_codes import list_sense_names, parse_sense_code
+from storage_model.standards.scsi_task import ScsiStatus
 
 FIXED_CURRENT = 0x70
 DESCRIPTOR_CURRENT = 0x72
@@ -105,7 +106,7 @@ class SenseFields:
 
     The object equals its code by number or by name, and each part of that code:
     ``"2/04/0B"``, ``"NOT READY, standby"``, ``"standby"``, ``"NOT READY"`` and ``SenseKey.NOT_READY``. The comparison
-    with a misspelled or incomplete name raises UserError, because ``!=`` would always be true.
+    with an unknown name raises UserError, because ``!=`` would always be true.
     """
 
     raw: bytes
@@ -141,6 +142,10 @@ class SenseFields:
                 return str(self) == str(other)
             case SenseKey():
                 return self.key == other
+            case AscAscq():
+                return self.asc << 8 | self.ascq == other
+            case (int(), int(), int()):
+                return (self.key, self.asc, self.ascq) == tuple(other)
             case str():
                 return self._has_code(other)
             case bytes() | bytearray():
@@ -151,21 +156,27 @@ class SenseFields:
         return not self == other
 
     def _has_code(self, text: str) -> bool:
-        # A whole description ends with its number.
-        code = parse_sense_code(text.rpartition("(")[2].removesuffix(")"))
-        if code is None:
-            _reject_misspelled_name(text)
+        if text == self.description:
+            return True
+
+        name, _, number = text.removesuffix(")").partition(" (")  # as in the description of another code
+        codes = [code for code in map(parse_sense_code, (name, number)) if code is not None]
+        if not codes:
+            _reject_unknown_name(text)
             return False
-        return code.key in (None, self.key) and code.asc_ascq in (None, self.asc << 8 | self.ascq)
+        return all(key in (None, self.key) and asc_ascq in (None, self.asc << 8 | self.ascq) for key, asc_ascq in codes)
 
 
-def _reject_misspelled_name(text: str) -> None:
-    """Raise UserError if ``text`` resembles the name of a sense code. Other strings, such as "GOOD", just differ."""
+def _reject_unknown_name(text: str) -> None:
+    """Raise UserError, unless ``text`` is a status, or one word like the "ok" that a script has for a missing code."""
     names = list_sense_names()
-    longer = [name for name in names if text and f" {text.lower()} " in f" {name.lower()} "]
-    guess = f": did you mean {longer[0]}?" if longer else did_you_mean(text, names)
-    if guess:
-        raise UserError(f"{text!r} is not a known sense code{guess}", fix="")
+    is_status = text.replace(" ", "_") in ScsiStatus.__members__
+    is_word = not text or (text.isalpha() and not did_you_mean(text, filter(str.isalpha, names)))
+    if not is_status and not is_word:
+        raise UserError(
+            f"{text!r} is not a known sense code{did_you_mean(text, names)}",
+            fix="for a code that pairvol does not return, give its number, such as '3/11/04'",
+        )
 
 
 class Sense(SenseFields, str):

@@ -147,7 +147,7 @@ def parse_sense_code(text: str) -> SenseCode | None:
     if numbers := _NUMBERS.fullmatch(text.strip()):
         key, asc, ascq = numbers.groups()
         return SenseCode(None if key is None else int(key, 16), int(asc, 16) << 8 | int(ascq, 16))
-    return _index_names().get(_normalise(text))
+    return _index_names().get(normalise_words(text))
 
 
 def list_sense_names() -> list[str]:
@@ -160,13 +160,15 @@ def list_sense_names() -> list[str]:
 def _index_names() -> dict[str, SenseCode]:
     keys: dict[str, int | None] = {key.name: key for key in SenseKey}
     codes: dict[str, int | None] = {name: code for code in AscAscq for name in (code.name, _CODE_NAMES[code])}
+    codes["no additional sense information"] = AscAscq.NO_ADDITIONAL_SENSE  # SPC's name
     return {
-        _normalise(key_name + code_name): SenseCode(key, code)
+        normalise_words(key_name + code_name): SenseCode(key, code)
         for key_name, key in (keys | {"": None}).items()
         for code_name, code in (codes | {"": None}).items()
         if key_name or code_name
     }
 
 
-def _normalise(name: str) -> str:
+def normalise_words(name: str) -> str:
+    """Reduce a name to its upper-case letters and digits, so that ``read_10`` equals ``READ(10)``."""
     return re.sub("[^A-Z0-9]", "", name.upper())

@@ -25,6 +25,7 @@ class RequestRecord:
     - ``status``: a ``ScsiStatus``, ``TaskFunctionResponse``, ``LoginStatus``, ``LogoutResponse``, ``RejectReason`` or
       ``ImplicitStatus``. It is None for a request that is in progress or has ended without a response.
     - ``faults``: the text of each fault that hit the request.
+    - ``isid``: the 6 bytes that tell the sessions of one initiator apart.
     """
 
     kind: RequestKind
@@ -41,6 +42,7 @@ class RequestRecord:
     status: IntEnum | None = None
     sense: Sense | None = None
     faults: tuple[str, ...] = ()
+    isid: bytes = b""
 
     @property
     def host(self) -> str:
@@ -79,6 +81,7 @@ class RequestHistory:
         record = RequestRecord(
             kind, name, action, request.initiator_name, request.port, request.lun, self._clock(), cdb, lba, blocks
         )
+        record.isid = request.isid
         self.records.append(record)
         return record
 
@@ -95,5 +98,5 @@ def describe_command(task: ScsiTask) -> ReceivedRequest:
     nexus = task.nexus
     page = requests.decode_page(cdb)
     return ReceivedRequest(
-        requests.identify_command(cdb), nexus.initiator_name, nexus.target_port, task.lun, ranges, page
+        requests.identify_command(cdb), nexus.initiator_name, nexus.target_port, task.lun, ranges, page, nexus.isid
     )

@@ -14,7 +14,6 @@ from typing import Self
 from initiator_shim.device import Device, Rewrite
 from storage_model.errors import UserError, did_you_mean
 from storage_model.nexus import is_full_name
-from storage_model.options.address import split_address
 from storage_model.process.loop_thread import LoopThread
 from storage_model.requests import RequestKind
 from storage_model.standards.scsi_target_port_groups import AccessState
@@ -74,8 +73,6 @@ class IscsiArray:
 
         self.address = self.ports[0].address
         """The ``host:port`` of the first port."""
-        self.tcp_ports = {split_address(port.address).port for port in self.ports}
-        """The TCP ports at which initiators reach the array, directly or through a shim."""
 
     async def _start(self) -> None:
         assembly = running_array(self._source, self._source.build(), self._testbed, should_wait_for_ports=False)
@@ -207,14 +204,14 @@ class IscsiArray:
             clear_unit_attention=clear_unit_attention and self._clear_unit_attentions,
             retry_unit_attention=retry_unit_attention,
             rewrite=rewrite,
+            block_size=partial(self._get_block_size, lun),
         )
-        return self._adopt(device, lun)
-
-    def _adopt(self, device: Device, lun: int) -> Device:
-        """Close ``device`` together with the array, and give it the block size, so that it sends no READ CAPACITY."""
-        volumes = self._running.reloader.config.volumes
-        device.block_size = next((each.block_length for each in volumes if each.lun == lun), _DEFAULT_BLOCK_BYTES)
         return self._exit_stack.enter_context(device)
+
+    def _get_block_size(self, lun: int) -> int:
+        """Return the block size at ``lun``, for which a device would otherwise send READ CAPACITY."""
+        volumes = self._running.reloader.config.volumes
+        return next((each.block_length for each in volumes if each.lun == lun), _DEFAULT_BLOCK_BYTES)
 
     def _clear_unit_attentions(self, device: Device) -> None:
         self.thread.call(partial(self._testbed.portal.clear_unit_attentions, device.initiator_name, device.isid))

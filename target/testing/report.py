@@ -1,7 +1,9 @@
 """The report of a failed test: the commands of all initiators and the events of all sites, in order. [IO]"""
 
 import logging
+import math
 import time
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -23,16 +25,18 @@ EARLIER_LINES = 15
 """The number of earlier events, errors and faults that the report also has."""
 _MAX_EVENTS = 100_000
 _LOGGERS = ("pairvol", "initiator_shim")
+_SILENT_LOGGERS = ("pairvol.faults", "pairvol.iscsi", "initiator_shim")
+"""The loggers that the report needs, and for which an array's event history does not enable the level INFO."""
 _SHIM_LOGGERS = ("initiator_shim", "pairvol.shim")
 
 
 class Report(logging.Handler):
     """The record of one test, from construction until :meth:`close`.
 
-    With ``takes_log``, pairvol's log lines appear nowhere else, unless the user has enabled the level INFO for them.
+    It replaces pytest's log sections, unless ``is_log_wanted`` is set, or the user has enabled the level INFO.
     """
 
-    def __init__(self, *, takes_log: bool) -> None:
+    def __init__(self, *, is_log_wanted: bool) -> None:
         super().__init__()
         self._arrays: list[IscsiArray] = []
         self._events: deque[tuple[Event, str]] = deque(maxlen=_MAX_EVENTS)  # with the traceback of each
@@ -45,20 +49,27 @@ class Report(logging.Handler):
         for logger in loggers:
             logger.addHandler(self)
             self._exit_stack.callback(logger.removeHandler, self)
-        if takes_log and not any(logger.isEnabledFor(logging.INFO) for logger in loggers):
-            self._take_log(loggers)
 
-    def _take_log(self, loggers: Sequence[logging.Logger]) -> None:
-        """Enable the level INFO, and hide the lines of ``loggers`` from the root logger's handlers, such as pytest's.
+        self.replaces_log = not is_log_wanted and not any(logger.isEnabledFor(logging.INFO) for logger in loggers)
+        """True as long as pytest's log has no line that the user has asked for, or that is not from pairvol."""
+        if self.replaces_log:
+            self._enable_info()
 
-        Ending their propagation would not do that, because pytest 9 then adds its handlers to these loggers.
-        """
-        for logger in loggers:
-            self._exit_stack.callback(logger.setLevel, logger.level)
-            logger.setLevel(logging.INFO)
+    def _enable_info(self) -> None:
+        """Enable the level INFO for the report, but not for the root logger's handlers, such as pytest's."""
+        for logger in map(logging.getLogger, _SILENT_LOGGERS):
+            if not logger.isEnabledFor(logging.INFO):
+                self._exit_stack.callback(logger.setLevel, logger.level)
+                logger.setLevel(logging.INFO)
         for handler in logging.getLogger().handlers:
-            handler.addFilter(_is_foreign)
-            self._exit_stack.callback(handler.removeFilter, _is_foreign)
+            handler.addFilter(self._is_for_root)
+            self._exit_stack.callback(handler.removeFilter, self._is_for_root)
+
+    def _is_for_root(self, record: logging.LogRecord) -> bool:
+        if record.name.partition(".")[0] in _LOGGERS:
+            return record.levelno > logging.INFO
+        self.replaces_log = False
+        return True
 
     def close(self) -> None:
         """Stop recording. The report can still be formatted."""
@@ -90,7 +101,7 @@ class Report(logging.Handler):
         except Exception:  # as in every log handler, an error must not reach the caller
             self.handleError(record)
 
-    def format_failure(self, choose_file: Callable[[], Path]) -> str:
+    def format_failure(self, make_directory: Callable[[], Path | str]) -> str:
         """Return the short report, and write the whole log to a file that it names. Return "" if nothing happened."""
         requests = list(list_request_lines(list(self._sent), self._arrays))
         whole = self._format_whole(requests)
@@ -98,8 +109,8 @@ class Report(logging.Handler):
             return ""
 
         try:
-            file = choose_file()
-            file.write_text("".join(f"{line}\n" for line in whole), encoding="utf-8")
+            file = Path(make_directory(), "test.log")
+            file.write_text("".join(f"{line}\n" for line in whole), encoding="utf-8", errors="backslashreplace")
             last = f"The whole log, of {len(whole)} lines: {file}"
         except OSError as error:
             last = f"The whole log cannot be saved: {error}"
@@ -130,10 +141,6 @@ class Report(logging.Handler):
         return Line(event.time, event.site if len(self._arrays) != 1 else "", level + event.text)
 
 
-def _is_foreign(record: logging.LogRecord) -> bool:
-    return record.name.partition(".")[0] not in _LOGGERS
-
-
 def _shorten(lines: Sequence[Line]) -> list[str]:
     """Format the lines with the seconds since the first. Merge repetitions, and omit early lines beyond the limits."""
     runs = [list(run) for _, run in groupby(lines, key=_identify_repetition)]
@@ -141,11 +148,12 @@ def _shorten(lines: Sequence[Line]) -> list[str]:
     earlier = [index for index in range(first_latest) if not runs[index][0].is_routine]
     shown = {*earlier[-EARLIER_LINES:], *range(first_latest, len(runs))}
 
+    request_times = [line.time for line in lines if line.end_time]
     formatted = []
     for is_shown, indexes in groupby(range(len(runs)), key=shown.__contains__):
         section = [runs[index] for index in indexes]
         if is_shown:
-            formatted += [f"{run[0].time - lines[0].time:7.3f}  {_merge(run)}" for run in section]
+            formatted += [f"{run[0].time - lines[0].time:7.3f}  {_merge(run, request_times)}" for run in section]
         else:
             formatted.append(f"{'...':>7}  omitted lines: {sum(map(len, section))}")
     return formatted
@@ -155,10 +163,15 @@ def _identify_repetition(line: Line) -> tuple[object, ...]:
     return line.place, line.text, b"" if line.blocks else line.cdb
 
 
-def _merge(run: Sequence[Line]) -> Line:
-    """Return one line for repetitions, with the CDB of the last."""
+def _merge(run: Sequence[Line], request_times: Sequence[float]) -> Line:
+    """Return one line for repetitions, with the CDB of the last. ``request_times`` has the start of each request."""
     last = run[-1]
-    if len(run) == 1:
-        return last
-    blocks = last.blocks if all(each.blocks == last.blocks for each in run) else f"the last at {last.blocks}"
-    return replace(last, text=f"{last.text} ({len(run)} times)", blocks=blocks)
+    if len(run) > 1:
+        blocks = last.blocks if all(each.blocks == last.blocks for each in run) else f"the last at {last.blocks}"
+        last = replace(last, text=f"{last.text} ({len(run)} times)", blocks=blocks)
+
+    # The lines are in the order of their start, so a result can depend on a request that is below it.
+    following = bisect_right(request_times, last.time)
+    if following < len(request_times) and request_times[following] < last.end_time < math.inf:
+        last = replace(last, text=f"{last.text}; took {last.end_time - last.time:.3f} s")
+    return last

@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, NoReturn
 
-from initiator_shim.config import DEFAULT_DEADLINE_SECONDS, ShimConfig, TraceLevel, parse_unit_url
+from initiator_shim.config import DEFAULT_DEADLINE_SECONDS, ShimConfig, TraceLevel
 from initiator_shim.device import Device
 from initiator_shim.service import serve_shim
 from storage_model.errors import UserError
@@ -133,8 +133,9 @@ class Site(IscsiArray):
             chap=login.chap,
             clear_unit_attention=self._clear_unit_attentions,
             retry_unit_attention=True,
+            block_size=partial(self._get_block_size, lun),
         )
-        return self._adopt(device, lun)
+        return self._exit_stack.enter_context(device)
 
     def add_host(self, name: str | None = None) -> str:
         """Give a new host at this site all volumes and start its shim. Return its initiator name. Raises UserError."""
@@ -172,9 +173,7 @@ class Site(IscsiArray):
         config = replace(config, broker=self.array.config.broker, trace=self._shim_trace)
         shim = AsyncExitStack()
         self._exit_stack.callback(lambda: self.thread.run(shim.aclose()))
-        urls = self.thread.run(shim.enter_async_context(serve_shim(config, listen_option="--portal")))
-        self.tcp_ports |= {parse_unit_url(url, "shim").address.port for url in urls}
-        return urls
+        return self.thread.run(shim.enter_async_context(serve_shim(config, listen_option="--portal")))
 
     def submit(self, command: CommandSpec[RequestT, ResultT], request: RequestT) -> Future[ResultT]:
         """Start a management command on the admin socket, without the process that :meth:`pairvol` needs.

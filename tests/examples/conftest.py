@@ -18,12 +18,12 @@ def pytest_addoption(parser):
 @pytest.fixture
 def connect(request, pairvol_report):
     """A function that logs in to the disk under test as the named host, and returns the device."""
-    if url := request.config.getoption("--disk"):
-        with Device(url, retry_unit_attention=True) as disk:  # a failed test can leave a persistent reservation
-            disk.send("PERSISTENT RESERVE OUT/REGISTER AND IGNORE EXISTING KEY", service_action_reservation_key=1)
-            disk.send("PERSISTENT RESERVE OUT/CLEAR", reservation_key=1)
-    else:
-        url = request.getfixturevalue("iscsi_array").url
+    url = request.config.getoption("--disk") or request.getfixturevalue("iscsi_array").url
+    with Device(url, retry_unit_attention=True) as disk:
+        # A failed test can have left a persistent reservation.
+        disk.send("PERSISTENT RESERVE OUT/REGISTER AND IGNORE EXISTING KEY", service_action_reservation_key=1)
+        disk.send("PERSISTENT RESERVE OUT/CLEAR", reservation_key=1)
+        size = disk.block_size
 
     with ExitStack() as devices:
-        yield lambda host="host-a": devices.enter_context(Device(url, f"iqn.2026-11.org.example:{host}"))
+        yield lambda host: devices.enter_context(Device(url, f"iqn.2026-11.org.example:{host}", block_size=size))

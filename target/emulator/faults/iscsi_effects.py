@@ -33,6 +33,7 @@ class RequestFaults:
         self._driver = driver
         self._clock = clock
         self._has_seen_login = False
+        self._isid = b""
         self._is_login_unanswered = False
         self._paused: set[Event] = set()
         self._unanswered: dict[int, RequestRecord] = {}  # by ITT
@@ -87,7 +88,9 @@ class RequestFaults:
             keys = _parse_leniently(bytes(raw.data))
             name = keys.get("InitiatorName", "")
             kind = requests.DISCOVERY if keys.get("SessionType") == "Discovery" else requests.LOGIN
-            return ReceivedRequest(kind, normalise_name(name) if is_valid_name_length(name) else "", port)
+            self._isid = bytes(raw.bhs[8:14])
+            name = normalise_name(name) if is_valid_name_length(name) else ""
+            return ReceivedRequest(kind, name, port, isid=self._isid)
 
         if self._connection.phase is not Phase.FULL_FEATURE:
             return None
@@ -99,7 +102,8 @@ class RequestFaults:
             lun = None if found in requests.WITHOUT_LUN else lun_from_bytes(raw.bhs[8:16])
         else:
             found = _PLAIN_REQUESTS.get(raw.opcode)
-        return found and ReceivedRequest(found, normalise_name(self._connection.initiator_name), port, lun)
+        name = normalise_name(self._connection.initiator_name)
+        return found and ReceivedRequest(found, name, port, lun, isid=self._isid)
 
     async def _pause_and_apply(self, raw: RawPdu, request: ReceivedRequest, waits: Sequence[SetFault]) -> None:
         """Hold a request for each of its delays and hangs, and then apply another fault to it or process it."""

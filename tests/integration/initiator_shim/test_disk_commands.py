@@ -54,22 +54,45 @@ def test_data_methods_use_the_block_size_and_the_shortest_cdb(iscsi_array_factor
     assert array.commands[0].cdb[:10] == bytes.fromhex("2a 08 00000007 00 0002 00")
 
 
-def test_device_of_a_script_reads_the_block_size_at_its_first_login(iscsi_array_factory: ArrayFactory) -> None:
+def test_device_of_a_script_reads_the_block_size_once_it_needs_it(iscsi_array_factory: ArrayFactory) -> None:
     array = iscsi_array_factory("8M,block=4096")
     with Device(array.url) as disk:
-        disk.reconnect()
-        array.unit_attention("capacity data has changed")
-        assert disk.send("READ(10)").sense == "6/2A/09"
-        assert len(disk.read(0)) == 4096
+        assert {each.name for each in array.commands} == {"TEST UNIT READY"}
+        assert len(disk.read(0) + disk.read(1)) == 8192
     assert [each.name for each in array.commands].count("READ CAPACITY(10)") == 1
 
 
-def test_login_to_a_reserved_disk_leaves_the_block_size_for_later(iscsi_array_factory: ArrayFactory) -> None:
-    array = iscsi_array_factory("8M,block=4096")
-    with array.fail(on="READ CAPACITY", status="RESERVATION CONFLICT"):
-        disk = Device(array.url)
-    with disk:
-        assert len(disk.read(0)) == 4096
+def test_device_of_a_fixture_has_the_block_size_of_a_later_volume(iscsi_array: IscsiArray) -> None:
+    disk = iscsi_array.device(lun=1, retry_unit_attention=True)
+    assert disk.send("READ(10)").sense == "logical unit not supported"
+    iscsi_array.add_volume("8M,block=4096")
+    assert len(disk.read(0)) == 4096
+
+
+def test_short_read_raises(iscsi_array: IscsiArray) -> None:
+    iscsi_array.fault("short=1024", on="read")
+    with pytest.raises(MalformedReply, match="only 1024 of 4096 bytes"):
+        iscsi_array.device().read(0, 8)
+
+
+@pytest.mark.parametrize(
+    ("on", "page", "data", "method"),
+    [
+        ("INQUIRY", VpdPage.BLOCK_LIMITS, "00 80 0002 5331", Device.vpd_block_limits),
+        ("MODE SENSE", None, "000a 000000000000 0a 02 04 00", lambda disk: disk.mode_sense(ModeField.WCE)),
+        ("LOG SENSE", None, "02 00 0000", lambda disk: disk.log_sense(LogPage.READ_ERROR_COUNTERS)),
+    ],
+)
+def test_reply_with_another_page_raises(
+    iscsi_array: IscsiArray, on: str, page: int | None, data: str, method: Callable[[Device], object]
+) -> None:
+    iscsi_array.reply(on, page=page, data=bytes.fromhex(data))
+    with pytest.raises(MalformedReply, match="the reply has the page"):
+        method(iscsi_array.device())
+
+
+def test_vendor_specific_cdb_can_have_one_byte(iscsi_array: IscsiArray) -> None:
+    assert iscsi_array.device().send("c1").sense == "ILLEGAL REQUEST"
 
 
 @pytest.mark.parametrize("name", STANDARD_COMMANDS)

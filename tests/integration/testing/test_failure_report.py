@@ -4,10 +4,12 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from pairvol.testing import Report, start_array
 from tests.support.pages import is_printed, page
 
 OUT_OF_RANGE = "ILLEGAL REQUEST, logical block address out of range (5/21/00)"
@@ -15,9 +17,10 @@ SUITE = """
 import logging
 import subprocess
 import sys
+import unittest
 
 import pytest
-from pairvol.testing import CommandTimeout, Device, start_array
+from pairvol.testing import CommandTimeout, Device, LoginRefused, start_array
 
 SECRET = "".join(reversed("654321terces"))
 
@@ -77,6 +80,41 @@ def test_wrong_secret(iscsi_array_factory):
     Device(array.url.replace("//", f"//user%{SECRET}7@"))
 
 
+def test_wrapped_error(iscsi_array_factory):
+    array = iscsi_array_factory(chap=("user", SECRET))
+    try:
+        array.device(chap=("user", SECRET + "7"))
+    except LoginRefused:
+        pytest.fail("no login")
+
+
+class TestWithUnittest(unittest.TestCase):
+    @pytest.fixture(autouse=True)
+    def start_array(self, iscsi_array_factory):
+        self.array = iscsi_array_factory(chap=("user", SECRET))
+
+    def test_unittest(self):
+        self.array.device(chap=("user", SECRET + "7"))
+
+
+def test_failed_cleanup(iscsi_array):
+    try:
+        assert not iscsi_array, "the first failure"
+    finally:
+        iscsi_array.device().read(1 << 30)
+
+
+def test_two_paths(iscsi_array_factory):
+    array = iscsi_array_factory(ports=2)
+    slow, fast = array.device(port=1), array.device(port=2)
+    with array.hold(on="write", port=1) as held:
+        write = slow.submit("WRITE(10)", write=bytes(512))
+        held.wait()
+        fast.reserve()
+        fast.write(0, bytes(512))
+    assert write.result().is_good
+
+
 @pytest.fixture
 def broken_setup(iscsi_array):
     iscsi_array.fail(on="read")
@@ -89,6 +127,7 @@ def test_failed_setup(broken_setup):
 
 def test_own_log(iscsi_array):
     logging.getLogger("driver").warning("a line of the driver")
+    logging.getLogger("pairvol.array").info("a line of pairvol", exc_info=OSError("undecodable \\udcff"))
     assert False
 
 
@@ -111,13 +150,13 @@ def run_pytest(directory: Path, suite: str, *options: str) -> dict[str, str]:
     (directory / "pytest.ini").write_text("[pytest]\nasyncio_default_fixture_loop_scope = function\n")
     command = [sys.executable, "-m", "pytest", "-rN", "-Werror", f"--basetemp={directory / 'temp'}", *options]
     output = subprocess.run(command, cwd=directory, stdout=subprocess.PIPE, text=True, timeout=300).stdout
-    parts = re.split(r"^_+ (?:ERROR at setup of )?(test_\w+) _+$", output, flags=re.MULTILINE)
+    parts = re.split(r"^_+ (?:ERROR at setup of |\w+\.)?(test_\w+) _+$", output, flags=re.MULTILINE)
     return dict(zip(parts[1::2], parts[2::2], strict=True))
 
 
 def list_lines(failure: str) -> list[str]:
     """Return the lines of the report's section without their times."""
-    section = failure.partition("pairvol: commands and events")[2].partition("The whole log")[0]
+    section = failure.partition("pairvol's commands and events")[2].partition("The whole log")[0]
     return [line[9:] for line in section.splitlines()[1:]]
 
 
@@ -127,7 +166,7 @@ def read_whole_log(failure: str) -> str:
 
 @pytest.fixture(scope="module")
 def failures(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    return run_pytest(tmp_path_factory.mktemp("project"), SUITE, "-n1", "-p", "no:cacheprovider")
+    return run_pytest(tmp_path_factory.mktemp("project"), SUITE, "-n1", "--tb=long", "-p", "no:cacheprovider")
 
 
 def test_report_is_the_one_on_the_page(failures: dict[str, str]) -> None:
@@ -137,7 +176,7 @@ def test_report_is_the_one_on_the_page(failures: dict[str, str]) -> None:
     assert len(list_lines(failure)) == len(list_lines(shown))
     for expected, line in zip(list_lines(shown), list_lines(failure), strict=True):
         assert is_printed(expected, line), failure
-    assert "Captured" not in failure and "device.py" not in failure
+    assert failure.count("Captured") == 1 and "device.py" not in failure
     assert "volume add quorum" in read_whole_log(failure)
 
 
@@ -151,7 +190,7 @@ def test_site_loss_is_shown_with_its_sites_and_without_the_setup(failures: dict[
 
 
 def test_command_is_shown_with_its_port_its_fault_and_each_attempt(failures: dict[str, str]) -> None:
-    lines = [line.partition("  [")[0] for line in list_lines(failures["test_faults"])]
+    lines = [re.sub(r"; took \S+ s|  \[.*", "", line) for line in list_lines(failures["test_faults"])]
     lines.remove("[port 2] host-a LUN 0 ABORT TASK: COMPLETE")
     assert lines == [
         "[port 2] host-a LUN 0 UNMAP: CHECK CONDITION, UNIT ATTENTION, capacity data has changed (6/2A/09);"
@@ -188,8 +227,20 @@ def test_long_report_keeps_an_early_error_and_the_last_commands(failures: dict[s
     assert read_whole_log(failure).count("READ(10): GOOD") == 200
 
 
-def test_failed_login_shows_no_secret(failures: dict[str, str]) -> None:
-    failure = failures["test_wrong_secret"]
+def test_equal_commands_of_two_sessions_keep_their_own_ports_and_faults(failures: dict[str, str]) -> None:
+    held, _reserve, direct = (line for line in list_lines(failures["test_two_paths"]) if "host-a LUN" in line)
+    assert held.startswith("[port 1] host-a LUN 0 WRITE(10): RESERVATION CONFLICT; fault hang,on=write,port=1; took ")
+    assert direct.startswith("[port 2] host-a LUN 0 WRITE(10): GOOD  LBA")
+
+
+def test_error_in_a_cleanup_does_not_hide_the_first_failure(failures: dict[str, str]) -> None:
+    assert "AssertionError: the first failure" in failures["test_failed_cleanup"]
+    assert "device.py" not in failures["test_failed_cleanup"]
+
+
+@pytest.mark.parametrize("test", ["test_wrong_secret", "test_wrapped_error", "test_unittest"])
+def test_failed_login_shows_no_secret(failures: dict[str, str], test: str) -> None:
+    failure = failures[test]
     assert "LOGIN: AUTHENTICATION FAILURE" in failure
     assert "secret123456" not in failure + read_whole_log(failure)
 
@@ -211,6 +262,22 @@ def test_options_restore_the_log_and_the_whole_traceback(tmp_path: Path) -> None
     assert "fault 1: set" in failure.partition("Captured log setup")[2].partition("commands and events")[0]
     assert "device.py" in failure
     assert "fault 1: set: fail,on=read" in list_lines(failure)
+
+
+def test_warnings_still_reach_the_log_file_and_junit_has_the_report(tmp_path: Path) -> None:
+    options = "--log-file=log", "--junitxml=junit.xml", "-o", "junit_logging=log", "--show-capture=log"
+    (failure,) = run_pytest(tmp_path, SUITE, "-k", "both_hosts", *options).values()
+    assert "RESERVE(6): GOOD" in failure
+    assert "RESERVE(6): GOOD" in (tmp_path / "junit.xml").read_text()
+    assert {line.split()[0] for line in (tmp_path / "log").read_text().splitlines()} == {"WARNING"}
+
+
+def test_array_that_outlives_a_report_keeps_its_events() -> None:
+    with closing(Report(is_log_wanted=False)):
+        array = start_array()
+    with array:
+        array.add_volume("8M,name=later")
+        assert any("later" in event.text for event in array.array.history.local.events)
 
 
 QEMU_SUITE = """

@@ -6,7 +6,8 @@ import pytest
 
 from initiator_shim.device import CheckCondition, ReservationConflict, ScsiStatusError
 from storage_model.errors import UserError
-from storage_model.standards.scsi_sense import Sense, SenseData, SenseKey, encode_sense
+from storage_model.standards.scsi_sense import AscAscq, Sense, SenseData, SenseKey, encode_sense
+from storage_model.standards.scsi_task import ScsiStatus
 
 
 @pytest.mark.parametrize("response_code", [0x70, 0x71, 0x72, 0x73])
@@ -65,6 +66,8 @@ on_reply_and_exception = pytest.mark.parametrize(
         "NOT READY, standby (2/04/0B)",
         "LOGICAL UNIT NOT ACCESSIBLE, TARGET PORT IN STANDBY STATE",
         SenseKey.NOT_READY,
+        AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_STANDBY_STATE,
+        (2, 4, 0xB),
         STANDBY,
         Sense(encode_sense(SenseData(0x2, 0x040B), descriptor_format=True)),
     ],
@@ -76,16 +79,39 @@ def test_sense_equals_its_code_by_name_and_by_number(sense: object, code: object
 @on_reply_and_exception
 @pytest.mark.parametrize(
     "code",
-    ["6/04/0B", "2/04/0A", "unavailable", "MEDIUM ERROR", "MEDIUM ERROR, standby", SenseKey.NO_SENSE, "GOOD", "", None],
+    [
+        "6/04/0B",
+        "2/04/0A",
+        "unavailable",
+        "MEDIUM ERROR",
+        "MEDIUM ERROR, standby",
+        "NOT READY, unavailable (2/04/0B)",
+        "ILLEGAL REQUEST, vendor specific (5/80/05)",
+        "no additional sense information",
+        SenseKey.NO_SENSE,
+        "GOOD",
+        "RESERVATION CONFLICT",
+        "error",
+        "",
+        None,
+    ],
 )
 def test_sense_differs_from_another_code(sense: object, code: object) -> None:
     assert (sense == code, sense != code) == (False, True)
 
 
 @on_reply_and_exception
-@pytest.mark.parametrize(("name", "guess"), [("stanby", "standby"), ("preempted", "reservations preempted")])
-def test_comparison_with_a_misspelled_or_incomplete_name_raises(sense: object, name: str, guess: str) -> None:
-    with pytest.raises(UserError, match=f"did you mean {guess}"):
+@pytest.mark.parametrize(
+    ("name", "advice"),
+    [
+        ("stanby", "did you mean standby"),
+        ("NOT READY, stand", "did you mean NOT READY, standby"),
+        ("logical unit communication failure", "give its number"),
+        ("2h 04h/0Bh", "give its number"),
+    ],
+)
+def test_comparison_with_an_unknown_name_raises(sense: object, name: str, advice: str) -> None:
+    with pytest.raises(UserError, match=advice):
         assert sense != name
 
 
@@ -100,3 +126,7 @@ def test_sense_prints_its_code_and_has_its_fields(sense: Sense) -> None:
 def test_sense_of_an_exception_is_still_bytes_for_pyscsi_scripts() -> None:
     sense = CheckCondition(STANDBY).sense
     assert (bytes(sense), sense[12:14].hex(), len(sense)) == (STANDBY, "040b", 18)
+
+
+def test_status_of_an_exception_is_a_member_of_the_enum() -> None:
+    assert ScsiStatusError(0x08).status is ScsiStatus.BUSY

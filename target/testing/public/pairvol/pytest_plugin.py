@@ -5,8 +5,11 @@ pytest loads this module in every run, so it imports pairvol only when a fixture
 
 from __future__ import annotations
 
+import tempfile
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
@@ -25,8 +28,22 @@ if TYPE_CHECKING:
         Report,
     )
 
-_RECORDING: pytest.StashKey[tuple[Report, pytest.TempPathFactory]] = pytest.StashKey()
-"""The report of the running test and the source of its log's directory, if that test uses one of the fixtures."""
+_SECTION = "Captured log: pairvol's commands and events"
+"""With this beginning, pytest treats the section as a log, for --show-capture and JUnit."""
+_PHASE_LOGS = ("Captured log setup", "Captured log call", "Captured log teardown")
+
+
+@dataclass
+class _Recording:
+    """The report of the running test. ``text`` is that of its latest failure."""
+
+    report: Report
+    make_directory: Callable[[], Path | str]
+    text: str = ""
+
+
+_RECORDING = pytest.StashKey[_Recording]()
+"""Set only while a test runs that uses one of the fixtures."""
 
 
 def _import_api() -> ModuleType:
@@ -36,26 +53,35 @@ def _import_api() -> ModuleType:
         raise pytest.fail.Exception(f"pairvol: {error}", pytrace=False) from None
 
 
+@pytest.hookimpl(specname="pytest_runtest_makereport")
+def pytest_shorten_traceback(item: pytest.Item, call: pytest.CallInfo[None]) -> None:
+    """End the traceback of a SCSI or session error at the test's line. A wrapper would not see unittest's errors."""
+    if _RECORDING in item.config.stash and call.excinfo is not None and not item.config.getoption("fulltrace", False):
+        import_module("target.testing.tracebacks").end_at_test(call.excinfo.value)
+
+
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, None]:
-    """Add the commands and events to the report of a failed test that uses one of the fixtures."""
-    recording = item.config.stash.get(_RECORDING, None)
-    if recording is not None and call.excinfo is not None and not item.config.getoption("fulltrace", False):
-        import_module("target.testing.tracebacks").end_at_test(call.excinfo.value, call.excinfo.tb)
-
+    """Give a failed test its commands and events, in place of the log sections that would only repeat them."""
     outcome = yield
+    recording = item.config.stash.get(_RECORDING, None)
     if recording is None:
         return
 
-    report, directories = recording
-    if call.when == "call":
-        report.omit_before(call.start)
+    result = outcome.get_result()
+    if result.failed:
+        recording.text = recording.report.format_failure(recording.make_directory)
+    elif call.when == "setup":
+        recording.report.omit_before(call.stop)
+
+    # JUnit takes the log from the report of the teardown, so that has the section too.
+    if recording.text:
+        if recording.report.replaces_log:
+            result.sections[:] = [section for section in result.sections if section[0] not in _PHASE_LOGS]
+        result.sections.append((_SECTION, recording.text))
+
     if call.when == "teardown":
         del item.config.stash[_RECORDING]
-
-    result = outcome.get_result()
-    if result.failed and (text := report.format_failure(lambda: directories.mktemp("pairvol") / "test.log")):
-        result.sections.append(("pairvol: commands and events", text))
 
 
 def pytest_assertrepr_compare(config: pytest.Config, op: str, left: object, right: object) -> list[str] | None:
@@ -67,14 +93,19 @@ def pytest_assertrepr_compare(config: pytest.Config, op: str, left: object, righ
 
 
 @pytest.fixture
-def pairvol_report(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Report]:
+def pairvol_report(request: pytest.FixtureRequest) -> Iterator[Report]:
     """The record of commands and events that a failed test shows. The fixtures for arrays use it.
 
     Request it in a fixture that connects devices to another target. If a test uses an array of your own
     :func:`start_array`, pass that to ``pairvol_report.watch()``, so that the report also has the other initiators.
     """
-    with closing(_import_api().Report(takes_log="caplog" not in request.fixturenames)) as report:
-        request.config.stash[_RECORDING] = report, tmp_path_factory
+    if request.config.pluginmanager.has_plugin("tmpdir"):
+        make_directory = partial(request.getfixturevalue("tmp_path_factory").mktemp, "pairvol")
+    else:
+        make_directory = partial(tempfile.mkdtemp, prefix="pairvol")
+
+    with closing(_import_api().Report(is_log_wanted="caplog" in request.fixturenames)) as report:
+        request.config.stash[_RECORDING] = _Recording(report, make_directory)
         yield report
 
 
