@@ -23,7 +23,6 @@ from tests.support.quorum_sites import QUORUM_LUN, QuorumHost
 AGENT = "initiator_shim.resource_agent"
 CHALLENGE = f"{AGENT}.challenge"
 WAIT_SECONDS = 45.0
-_WRITE_10 = "2a 00 00 00 00 00 00 00 01 00"
 _INQUIRY_83H = bytes.fromhex("12 01 83 0400 00")
 _READ_CAPACITY_10 = b"\x25" + bytes(9)
 
@@ -106,7 +105,9 @@ class FakeKernel:
 
     def is_fenced(self, disk: LinuxDisk) -> bool:
         """Return True if a write on that path gets RESERVATION CONFLICT."""
-        return self._sessions[disk].send(_WRITE_10, write=bytes(512)).status == ScsiStatus.RESERVATION_CONFLICT
+        return (
+            self._sessions[disk].send("WRITE(10)", blocks=1, write=bytes(512)).status == ScsiStatus.RESERVATION_CONFLICT
+        )
 
     def serve(self, request: socket, *_: object) -> Any:
         with Connection(request.dup().detach()) as agent, suppress(OSError, EOFError):  # a stop kills the defender

@@ -21,7 +21,7 @@ def pairvol(*arguments: str) -> subprocess.CompletedProcess[str]:
 @pytest.mark.parametrize("name", ["iqn.suite.target", "iqn.2007-10.Com.Example:Disk_1", "target0"])
 def test_fixture_accepts_any_name_and_short_secrets(name: str) -> None:
     with closing(start_array(iqn=name, chap=("suite", "short", "target", "other"))) as array:
-        assert array.device().send("12 00 00 00 24 00", read=36).data[8:15] == b"PAIRVOL"
+        assert array.device().inquiry().vendor == "PAIRVOL"
 
 
 @pytest.mark.slow

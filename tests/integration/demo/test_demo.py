@@ -22,7 +22,6 @@ PAIRVOL = str(Path(sys.executable).with_name("pairvol"))
 DEADLINE_SECONDS = 300.0
 MAX_EVENT_LINES = 40
 TWO_SCREENS = 60
-RESERVE = "16 00 00 00 00 00"
 
 
 class Demo:
@@ -104,8 +103,8 @@ def test_demo_fits_two_screens_and_keeps_usable_sites(tmp_path: Path) -> None:
         assert not re.search(r"resync.*refused", all_events), all_events
         assert "--script" in run_printed(demo.read_until(" host add "))
         with open_printed(demo.read_until("iscsi://")) as berlin, open_printed(demo.read_until("iscsi://")) as paris:
-            assert berlin.send(RESERVE).is_good
-            assert not paris.send(RESERVE).is_good
+            assert berlin.send("RESERVE(6)").is_good
+            assert not paris.send("RESERVE(6)").is_good
 
         demo.read_until("Ctrl-C")
         demo.process.send_signal(signal.SIGINT)

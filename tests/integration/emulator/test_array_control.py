@@ -11,26 +11,16 @@ from pairvol.testing import (
     ArrayFactory,
     IscsiArray,
     LoginRefused,
+    ReservationType,
     ScsiStatus,
     SessionError,
     SessionLost,
     UserError,
     start_array,
 )
-from storage_model.standards.scsi_cdb import PrOutAction
 from target.emulator.faults import write_cache
 from target.testing.harness.waiting import wait_until
-from tests.support.fault_commands import (
-    FLUSH,
-    RESERVE_6,
-    TEST_UNIT_READY,
-    read,
-    read_letters,
-    reserve_out,
-    write,
-)
-
-REPORT_TARGET_PORT_GROUPS = "a3 0a 00000000 00000100 00 00"
+from tests.support.fault_commands import make_blocks, read_letters
 
 
 def cycle_power(array: IscsiArray, seed: int | None = None) -> None:
@@ -42,13 +32,13 @@ def cycle_power(array: IscsiArray, seed: int | None = None) -> None:
 def test_power_cut_discards_only_unflushed_writes(iscsi_array_factory, tmp_path: Path, volume: str) -> None:
     array = iscsi_array_factory(volume.format(tmp_path))
     disk = array.device()
-    write(disk, 0, b"aaaa")
-    disk.send(FLUSH)
-    write(disk, 0, b"bbbb")
-    write(disk, 1, b"c", fua=True)
-    write(disk, 1, b"dd")
+    disk.write(0, b"a" * 2048)
+    disk.synchronize_cache()
+    disk.write(0, b"b" * 2048)
+    disk.write(1, b"c" * 512, fua=True)
+    disk.write(1, b"d" * 1024)
     array.power_cut()
-    for use in (lambda: read(disk), array.device):
+    for use in (lambda: disk.send("READ(10)"), array.device):
         with pytest.raises(SessionLost):
             use()
     array.restart()
@@ -56,7 +46,7 @@ def test_power_cut_discards_only_unflushed_writes(iscsi_array_factory, tmp_path:
 
 
 def test_clean_restart_keeps_unflushed_writes(iscsi_array: IscsiArray) -> None:
-    write(iscsi_array.device())
+    iscsi_array.device().write(0, b"x" * 512)
     iscsi_array.restart()
     cycle_power(iscsi_array)
     assert read_letters(iscsi_array.device()) == b"x"
@@ -67,7 +57,7 @@ def test_seed_selects_the_surviving_writes() -> None:
         with start_array() as array:
             disk = array.device()
             for lba in range(32):
-                write(disk, lba)
+                disk.write(lba, b"x" * 512)
             cycle_power(array, seed)
             return read_letters(array.device(), 0, 32)
 
@@ -84,7 +74,7 @@ def test_seeded_power_cut_leaves_a_version_no_older_than_the_durable_one(iscsi_a
             lba = choices.randrange(12)
             blocks = choices.randint(1, 4)
             fua = choices.random() < 0.3
-            write(disk, lba, bytes([letter] * blocks), fua=fua)
+            disk.write(lba, bytes([letter]) * 512 * blocks, fua=fua)
             allowed[lba : lba + blocks] = [{letter} if fua else each | {letter} for each in allowed[lba : lba + blocks]]
         cycle_power(iscsi_array, seed)
         disk.reconnect()
@@ -95,34 +85,34 @@ def test_oldest_writes_become_durable_when_the_cache_is_full(iscsi_array: IscsiA
     monkeypatch.setattr(write_cache, "CACHE_BYTES", 8192)
     disk = iscsi_array.device()
     for lba in range(4):
-        write(disk, lba)
+        disk.write(lba, b"x" * 512)
     cycle_power(iscsi_array)
     assert read_letters(iscsi_array.device(), 0, 4) == b"xx\0\0"
 
 
 def test_write_cache_does_not_change_the_supported_commands(iscsi_array_factory: ArrayFactory) -> None:
     disks = [iscsi_array_factory("1M,encrypted", record=record).device() for record in (True, False)]
-    with_cache, without = (each.send("a3 0c 00 00 0000 00001000 00 00", read=4096).data for each in disks)
+    with_cache, without = (each.send("REPORT SUPPORTED OPERATION CODES", read=4096).data for each in disks)
     assert with_cache == without != b""
 
 
 def test_power_cut_clears_reservations_and_reports_a_power_on(iscsi_array: IscsiArray) -> None:
     disk = iscsi_array.device(host="a")
-    reserve_out(disk, PrOutAction.REGISTER, new_key=1)
-    assert reserve_out(disk, PrOutAction.RESERVE, 1).is_good
+    disk.pr_register(1)
+    disk.pr_reserve(1, ReservationType.WRITE_EXCLUSIVE)
     cycle_power(iscsi_array)
     other = iscsi_array.device(host="b", clear_unit_attention=False)
-    assert other.send(TEST_UNIT_READY).sense == "6/29/00" and other.send(RESERVE_6).is_good
+    assert other.send("TEST UNIT READY").sense == "6/29/00" and other.send("RESERVE(6)").is_good
 
 
 async def test_power_cut_fault_ends_by_itself(iscsi_array_factory: ArrayFactory) -> None:
     array = iscsi_array_factory(record=False)
     disk = array.device()
     array.fault("power-cut=0.1", on="flush")
-    write(disk)
+    disk.write(0, b"x" * 512)
     begun = time.monotonic()
     with pytest.raises(SessionLost):
-        disk.send(FLUSH)
+        disk.synchronize_cache()
 
     def can_log_in() -> bool:
         try:
@@ -147,8 +137,9 @@ def test_transitioning_port_rejects_io_and_is_reported(iscsi_array_factory: Arra
     first = array.device(port=1)
     second = array.device(port=2)
     array.port(2).alua = "transitioning"
-    assert [read(each).sense for each in (first, first, second, second)] == ["6/2A/06", None, "6/2A/06", "2/04/0A"]
-    groups = second.send(REPORT_TARGET_PORT_GROUPS, read=256).data
+    senses = [each.send("READ(10)").sense for each in (first, first, second, second)]
+    assert senses == ["6/2A/06", None, "6/2A/06", "2/04/0A"]
+    groups = second.send("REPORT TARGET PORT GROUPS").data
     assert (groups[16] & 0xF, groups[17] & 0x80, array.port(2).alua) == (0xF, 0x80, "transitioning")
     with pytest.raises(UserError, match="one of active/optimized, active/non-optimized, standby"):
         array.port(2).alua = "active"
@@ -159,9 +150,9 @@ def test_port_that_is_down_stays_down_across_a_restart(iscsi_array_factory: Arra
     first = array.device(port=1)
     second = array.device(port=2)
     array.port(1).down()
-    assert read(second).is_good
+    assert second.send("READ(10)").is_good
     with pytest.raises(SessionLost):
-        read(first)
+        first.send("READ(10)")
     array.restart()
     with pytest.raises(SessionLost):
         first.reconnect()
@@ -173,9 +164,9 @@ def test_port_redirects_to_another_array(iscsi_array_factory: ArrayFactory) -> N
     array = iscsi_array_factory()
     other = iscsi_array_factory("1M,vendor=OTHER")
     array.port(1).redirect(other)
-    assert b"OTHER" in array.device().send("12 00 00 00 24 00", read=36).data
+    assert array.device().inquiry().vendor == "OTHER"
     array.port(1).redirect(None)
-    assert b"PAIRVOL" in array.device().send("12 00 00 00 24 00", read=36).data
+    assert array.device().inquiry().vendor == "PAIRVOL"
 
 
 def test_unit_attention_reaches_the_chosen_host_once(iscsi_array: IscsiArray) -> None:
@@ -184,14 +175,14 @@ def test_unit_attention_reaches_the_chosen_host_once(iscsi_array: IscsiArray) ->
     a = iscsi_array.device(host="a")
     b = iscsi_array.device(host="b")
     iscsi_array.unit_attention("F1/02", host="a")
-    assert [read(each).sense for each in (b, a, a)] == [None, "6/F1/02", None]
+    assert [each.send("READ(10)").sense for each in (b, a, a)] == [None, "6/F1/02", None]
 
 
 def test_resize_grows_the_volume_and_notifies_hosts(iscsi_array: IscsiArray) -> None:
     disk = iscsi_array.device()
     last = (128 << 20) // 512 - 1
     iscsi_array.resize("128M")
-    assert [read(disk, last).sense for _ in range(2)] == ["6/2A/09", None]
+    assert [disk.send("READ(10)", lba=last).sense for _ in range(2)] == ["6/2A/09", None]
     with pytest.raises(UserError, match="can only grow"):
         iscsi_array.resize("64M")
 
@@ -199,7 +190,7 @@ def test_resize_grows_the_volume_and_notifies_hosts(iscsi_array: IscsiArray) -> 
 @pytest.mark.parametrize("chap", [("user", "secret123456"), ("user", "secret123456", "target", "other1234567")])
 def test_device_authenticates_with_the_chap_secret_of_the_array(iscsi_array_factory: ArrayFactory, chap) -> None:
     array = iscsi_array_factory("64MiB", "read-only", chap=chap)
-    assert write(array.device()).sense == "7/27/00"
+    assert array.device().send("WRITE(10)", write=b"x" * 512).sense == "7/27/00"
     with pytest.raises(LoginRefused, match="authentication failure"):
         array.device(chap=("user", "wrong1234567"))
     assert array.requests[-1].outcome == "AUTHENTICATION FAILURE"
@@ -210,9 +201,9 @@ def test_history_describes_each_command(iscsi_array_factory: ArrayFactory) -> No
     begun = time.time()
     disk = array.device(1, "a", port=2)
     assert [each.name for each in array.requests] == ["LOGIN"]
-    write(disk, 7, b"ab")
+    disk.write(7, make_blocks(b"ab"))
     disk.send("85" + "00" * 15)
-    disk.send(FLUSH)
+    disk.synchronize_cache()
     written, unknown, flush = array.commands
     assert (written.name, written.lba, written.blocks, written.status) == ("WRITE(10)", 7, 2, ScsiStatus.GOOD)
     assert (written.host, written.port, written.lun) == ("a", 2, 1) and begun <= written.time <= flush.time
@@ -228,7 +219,7 @@ def test_history_describes_each_command(iscsi_array_factory: ArrayFactory) -> No
         ("12 0", {}, "bytes, or hexadecimal"),
         ("28 00 00 00", {}, "operation code 28h needs 10"),
         ("", {}, "give 1 to 16"),
-        (TEST_UNIT_READY, {"read": 1, "write": b"x"}, "either read=BYTE_COUNT or write=BYTES"),
+        ("TEST UNIT READY", {"read": 1, "write": b"x"}, "either read=BYTE_COUNT or write=BYTES"),
     ],
 )
 def test_invalid_command_is_rejected_before_it_is_sent(iscsi_array: IscsiArray, cdb, options, message) -> None:

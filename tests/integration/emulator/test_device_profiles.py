@@ -7,12 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from pairvol.testing import ArrayFactory, Device
+from pairvol.testing import ArrayFactory, ModePage, VpdPage
 from scripts.harness.configuration import section
 from scripts.harness.managed_sites import ManagedSites
 from storage_model.errors import UserError
 from storage_model.standards.scsi_copy import CopyRequest, Cscd, ListIdUsage, Segment
-from storage_model.standards.scsi_pages import decode_designators, vpd_page
+from storage_model.standards.scsi_log import PageControl
+from storage_model.standards.scsi_mode import ALL_PAGES
+from storage_model.standards.scsi_pages import unmap_parameter_list, vpd_page
 from target.cli.main import main
 from target.configuration.login import LoginConfig
 from target.configuration.reload import volume_changes
@@ -22,7 +24,7 @@ from target.emulator.device_profiles.profile import DeviceProfile
 from target.scsi.unit.limits import BlockLimits
 from target.testing.harness.processes import ROOT
 from tests.support.configuration import load_configuration
-from tests.support.scsi_codecs import encode_copy_request, unmap_parameter_list
+from tests.support.scsi_codecs import encode_copy_request
 
 INVALID_FIELD = "5/24/00"
 INVALID_OPCODE = "5/20/00"
@@ -52,10 +54,6 @@ def tgt_without(commands: str) -> str:
     return emulating(re.sub(rf".*# ({commands})\n", "", SHIPPED["tgt"].read_text()))
 
 
-def read_vpd(disk: Device, code: int) -> bytes:
-    return disk.send(f"12 01 {code:02x} 1000 00", read=4096).data
-
-
 @pytest.mark.parametrize("name", SHIPPED)
 def test_capture_of_an_emulation_returns_its_profile(iscsi_array_factory: ArrayFactory, capture, name: str) -> None:
     shipped = load_device_profile(name, "")
@@ -76,9 +74,7 @@ def test_capture_uses_chap_and_only_reads(iscsi_array_factory: ArrayFactory, cap
     assert (profile.login.header_digest, profile.login.data_digest) == ("CRC32C", None)
     assert {each.cdb[:2].hex() for each in array.commands} == {"1200", "1201", "9e10", "5a00", "a30c"}
     assert {each.kind.name for each in array.requests} == {"LOGIN", "COMMAND", "LOGOUT"}
-    assert iscsi_array_factory("8M,emulate=captured.toml").device().send("08 000000 01 00", read=4096).data == bytes(
-        4096
-    )
+    assert iscsi_array_factory("8M,emulate=captured.toml").device().send("READ(6)").data == bytes(4096)
 
 
 def test_capture_of_an_old_disk_uses_older_commands(iscsi_array_factory: ArrayFactory, capture) -> None:
@@ -171,7 +167,7 @@ def test_volumes_share_a_wwid_only_if_identifiers_are_kept(iscsi_array_factory: 
     array = iscsi_array_factory([f"8M,emulate={name}"] * 2 + [kept] * 2)
 
     def read_wwids() -> list[bytes]:
-        pages = (decode_designators(read_vpd(array.device(lun), 0x83)) for lun in range(4))
+        pages = (array.device(lun).vpd_device_identification() for lun in range(4))
         return [next(each.value for each in page if each.designator_type == 3) for page in pages]
 
     wwids = read_wwids()
@@ -184,11 +180,11 @@ def test_volumes_share_a_wwid_only_if_identifiers_are_kept(iscsi_array_factory: 
 @pytest.mark.parametrize("setting", ["", ",emulate=tgt", ",emulate=lio"])
 def test_max_transfer_is_reported_and_enforced(iscsi_array_factory: ArrayFactory, setting: str, store: str) -> None:
     disk = iscsi_array_factory(f"8M,max-transfer=4K,{store}{setting}", record=False).device()
-    limits = BlockLimits.decode(read_vpd(disk, 0xB0)[4:])
+    limits = disk.vpd_block_limits()
     assert limits.optimal_transfer_length <= limits.maximum_transfer_length == 8
     for blocks, sense in ((8, None), (9, INVALID_FIELD)):
-        assert disk.send(f"28 00 00000000 00 {blocks:04x} 00", read=blocks * 512).sense == sense
-        assert disk.send(f"2a 00 00000000 00 {blocks:04x} 00", write=bytes(blocks * 512)).sense == sense
+        assert disk.send("READ(10)", blocks=blocks).sense == sense
+        assert disk.send("WRITE(10)", write=bytes(blocks * 512)).sense == sense
 
 
 def test_limits_of_the_page_are_enforced(iscsi_array_factory: ArrayFactory) -> None:
@@ -196,43 +192,44 @@ def test_limits_of_the_page_are_enforced(iscsi_array_factory: ArrayFactory) -> N
     disk = iscsi_array_factory(emulating(f"vpd = '{vpd_page(0xB0, limits.encode()).hex()}'")).device()
     for blocks in (2, 3):
         replies = (
-            disk.send(f"28 00 00000000 00 {blocks:04x} 00", read=blocks * 512),
-            disk.send(f"41 00 00000000 00 {blocks:04x} 00", write=bytes(512)),
-            disk.send(f"89 00 0000000000000000 {blocks:08x} 0000", write=bytes(blocks * 1024)),
-            disk.send("42 00 00000000 00 0018 00", write=unmap_parameter_list([(0, blocks)])),
+            disk.send("READ(10)", blocks=blocks),
+            disk.send("WRITE SAME(10)", blocks=blocks, write=bytes(512)),
+            disk.send("COMPARE AND WRITE", write=bytes(blocks * 1024)),
+            disk.send("UNMAP", lba=0, blocks=blocks),
         )
         assert [each.is_good for each in replies] == [blocks == 2] * 4
-    assert disk.send("42 00 00000000 00 0028 00", write=unmap_parameter_list([(0, 1), (4, 1)])).sense == "5/26/00"
+    assert disk.send("UNMAP", write=unmap_parameter_list([(0, 1), (4, 1)])).sense == "5/26/00"
 
 
 def test_missing_commands_and_pages_are_rejected(iscsi_array_factory: ArrayFactory) -> None:
     disk = iscsi_array_factory(tgt_without("READ 16") + ",file=disk.img", record=False).device()
-    assert disk.send("2a 00 00000000 00 0001 00", write=bytes(512)).is_good
-    assert disk.send("88 00 0000000000000000 00000001 0000", read=512).sense == INVALID_OPCODE
-    for cdb in ("a3 0a 00000000 00000040 0000", "12 01 86 0040 00", "1a 00 01 00 40 00"):
-        assert disk.send(cdb, read=64).sense == INVALID_FIELD
+    disk.write(0, bytes(512))
+    assert disk.send("READ(16)").sense == INVALID_OPCODE
+    assert disk.send("REPORT TARGET PORT GROUPS").sense == INVALID_FIELD
+    assert disk.send("INQUIRY", page_code=VpdPage.EXTENDED_INQUIRY).sense == INVALID_FIELD
+    assert disk.send("MODE SENSE(6)", page_code=ModePage.READ_WRITE_ERROR_RECOVERY).sense == INVALID_FIELD
 
 
 def test_extended_copy_works_beyond_max_transfer(iscsi_array_factory: ArrayFactory) -> None:
     disk = iscsi_array_factory("8M,emulate=lio,max-transfer=4K").device()
-    assert disk.send("0a 00003f 01 00", write=b"x" * 512).is_good
-    unit = Cscd(decode_designators(read_vpd(disk, 0x83))[0], 512)
+    assert disk.send("WRITE(6)", lba=63, write=b"x" * 512).is_good
+    unit = Cscd(disk.vpd_device_identification()[0], 512)
     request = encode_copy_request(CopyRequest([unit], [Segment(0, 0, 64, 0, 64)], 1, ListIdUsage.HOLD))
-    assert disk.send(f"83 00 0000000000000000 {len(request):08x} 0000", write=request).is_good
-    assert disk.send("08 00007f 01 00", read=512).data == b"x" * 512
+    assert disk.send("EXTENDED COPY(LID1)", write=request).is_good
+    assert disk.send("READ(6)", lba=127).data == b"x" * 512
 
 
 @pytest.mark.parametrize(("name", "has_cache"), [("tgt", True), ("lio", False)])
 def test_write_cache_follows_the_mode_pages(iscsi_array_factory: ArrayFactory, name: str, has_cache: bool) -> None:
     array = iscsi_array_factory(f"8M,emulate={name}")
-    assert array.device().send("0a 000000 01 00", write=b"x" * 512).is_good
+    assert array.device().send("WRITE(6)", write=b"x" * 512).is_good
     array.power_cut()
     array.restart()
     disk = array.device()
-    assert disk.send("08 000000 01 00", read=512).data == (b"\0" if has_cache else b"x") * 512
-    page = bytearray(disk.send("1a 08 08 00 40 00", read=64).data[4:])
+    assert disk.send("READ(6)").data == (b"\0" if has_cache else b"x") * 512
+    page = bytearray(disk.send("MODE SENSE(6)", dbd=True, page_code=ModePage.CACHING, read=64).data[4:])
     page[2] ^= 0x04  # WCE, which is changeable only in tgt
-    assert disk.send("15 10 0000 18 00", write=bytes(4) + page).is_good is has_cache
+    assert disk.send("MODE SELECT(6)", write=bytes(4) + page).is_good is has_cache
 
 
 def test_settings_override_the_profile(iscsi_array_factory: ArrayFactory, capture) -> None:
@@ -245,10 +242,9 @@ def test_added_volume_emulates_and_its_missing_command_can_get_a_reply(iscsi_arr
     array = iscsi_array_factory("8M,emulate=lio")
     array.add_volume("8M,emulate=tgt")
     disk = array.device(1)
-    log_sense = "4d 00 40 00 000000 0040 00"
-    assert disk.send(log_sense, read=64).sense == INVALID_OPCODE
+    assert disk.send("LOG SENSE", pc=PageControl.CUMULATIVE).sense == INVALID_OPCODE
     array.reply(on="LOG SENSE", data=bytes.fromhex("00 00 0001 00"))
-    assert disk.send(log_sense, read=64).is_good
+    assert disk.send("LOG SENSE", pc=PageControl.CUMULATIVE).is_good
 
 
 def test_missing_features_are_named_in_a_warning(iscsi_array_factory: ArrayFactory, caplog) -> None:
@@ -325,7 +321,7 @@ def test_capture_replaces_the_lu_identifier_in_an_iscsi_name(iscsi_array_factory
 
 def test_command_that_is_listed_once_per_mode_is_accepted(iscsi_array_factory: ArrayFactory, caplog) -> None:
     disk = iscsi_array_factory(emulating("commands = '00000010 3c000002 0001000a 3c000003 0001000a'")).device()
-    assert disk.send("3c 03 00 000000 000004 00", read=4).is_good  # READ BUFFER
+    assert disk.send("READ BUFFER(10)", mode=3, read=4).is_good
     assert "lacks" not in caplog.text
 
 
@@ -362,7 +358,7 @@ def test_binary_file_that_is_cut_short_loads_with_a_note(iscsi_array_factory: Ar
     inquiry = bytes.fromhex("00000612 5b000002") + b"ACME    Array 9000      0100"
     Path("inquiry").write_bytes(inquiry)
     disk = iscsi_array_factory(emulating('inquiry_file = "inquiry"')).device()
-    assert disk.send("12 00 00 00ff 00", read=255).data == inquiry + bytes(60)
+    assert disk.send("INQUIRY", read=255).data == inquiry + bytes(60)
     assert "filled in the last 60 of the 96 bytes" in caplog.text
     assert "capacity, vpd, mode, commands: not given" in caplog.text
 
@@ -371,7 +367,10 @@ def test_binary_file_that_is_cut_short_loads_with_a_note(iscsi_array_factory: Ar
 def test_malformed_page_83h_keeps_its_form(iscsi_array_factory: ArrayFactory, capture, body: str) -> None:
     page = vpd_page(0x83, bytes.fromhex(body))
     array = iscsi_array_factory(emulating(f"vpd = '{page.hex()}'"))
-    for served in (read_vpd(array.device(), 0x83), vpd_page(0x83, capture(array.url).vpd[0x83])):
+    for served in (
+        array.device().send("INQUIRY", page_code=VpdPage.DEVICE_IDENTIFICATION).data,
+        vpd_page(0x83, capture(array.url).vpd[0x83]),
+    ):
         assert len(served) == len(page) and served != page
         assert served.startswith(page[: page.index(b"\x80") + 1])
 
@@ -394,10 +393,14 @@ def test_wwid_follows_from_the_new_serial_number(
     pages = vpd_page(0x80, serial.encode()) + vpd_page(0x83, bytes.fromhex("01030010" + derive(serial)))
     capture(iscsi_array_factory(emulating(f"keep_identifiers = true\nvpd = '{pages.hex()}'")).url)
     array = iscsi_array_factory(["8M,emulate=captured.toml"] * 2)
-    serials = [read_vpd(array.device(lun), 0x80)[4:].decode() for lun in range(2)]
+    serials = [
+        array.device(lun).send("INQUIRY", page_code=VpdPage.UNIT_SERIAL_NUMBER).data[4:].decode() for lun in range(2)
+    ]
     assert len({serial, *serials}) == 3
     for lun, each in enumerate(serials):
-        assert read_vpd(array.device(lun), 0x83)[8:24].hex() == derive(each)
+        assert array.device(lun).send("INQUIRY", page_code=VpdPage.DEVICE_IDENTIFICATION).data[8:24].hex() == derive(
+            each
+        )
         assert derive(each).startswith("6001234")
 
 
@@ -410,9 +413,9 @@ def test_wwid_follows_from_the_new_serial_number(
 def test_mode_header_is_enforced(iscsi_array_factory: ArrayFactory, store: str, header: str, senses: list) -> None:
     disk = iscsi_array_factory(emulating(f"mode = '03 00 {header} 00'") + f",{store}", record=False).device()
     writes = [disk.send(f"2a {flags} 00000000 00 0001 00", write=bytes(512)) for flags in ("00", "08")]
-    read = disk.send("28 08 00000000 00 0001 00", read=512)
+    read = disk.send("READ(10)", fua=True)
     assert [each.sense for each in (*writes, read)] == senses
-    assert disk.send("1a 08 3f 00 ff 00", read=255).data[2:3].hex() == header
+    assert disk.send("MODE SENSE(6)", dbd=True, page_code=ALL_PAGES).data[2:3].hex() == header
 
 
 @pytest.mark.parametrize("capacity", ["", f"capacity = '{0xFFFF:016x} 00000200 0000c000 {0:032x}'"], ids=["", "LBPME"])
@@ -423,8 +426,8 @@ def test_mode_header_is_enforced(iscsi_array_factory: ArrayFactory, store: str, 
 )
 def test_disk_without_unmap_rejects_it(iscsi_array_factory: ArrayFactory, text: str, capacity: str) -> None:
     disk = iscsi_array_factory(emulating(f"{text}\n{capacity}")).device()
-    assert disk.send("42 00 00000000 00 0018 00", write=unmap_parameter_list([(0, 8)])).sense == INVALID_OPCODE
-    assert read_vpd(disk, 0xB2)[5:6] < b"\x80"
+    assert disk.send("UNMAP", lba=0, blocks=8).sense == INVALID_OPCODE
+    assert disk.send("INQUIRY", page_code=VpdPage.LOGICAL_BLOCK_PROVISIONING).data[5:6] < b"\x80"
 
 
 @pytest.mark.parametrize(
@@ -438,15 +441,15 @@ def test_restore_rejects_the_hosts_of_the_old_data(
     page = vpd_page(0x83, bytes.fromhex(f"010300 {len(designator) // 2:02x} {designator}"))
     array = iscsi_array_factory(emulating(f"{setting}\nvpd = '{page.hex()}'") + ",file=disk.img", state_dir="state")
     disk = array.device()
-    assert read_vpd(disk, 0x83) == page
+    assert disk.send("INQUIRY", page_code=VpdPage.DEVICE_IDENTIFICATION).data == page
     array.pairvol("snapshot", "create", "volume0", "one")
-    assert disk.send("0a 000000 01 00", write=b"x" * 512).is_good
+    assert disk.send("WRITE(6)", write=b"x" * 512).is_good
     array.pairvol("snapshot", "restore", "volume0", "one", "--force")
-    assert disk.send("0a 000000 01 00", write=b"x" * 512).sense == "5/25/00"
-    restored = read_vpd(array.device(host="iqn.2026-11.org.example:other"), 0x83)
+    assert disk.send("WRITE(6)", write=b"x" * 512).sense == "5/25/00"
+    restored = array.device(host="iqn.2026-11.org.example:other").vpd_page(VpdPage.DEVICE_IDENTIFICATION)
     assert (restored != page) is is_replaced
     array.restart()
-    assert read_vpd(array.device(host="iqn.2026-11.org.example:other"), 0x83) == restored
+    assert array.device(host="iqn.2026-11.org.example:other").vpd_page(VpdPage.DEVICE_IDENTIFICATION) == restored
 
 
 def test_restore_with_keep_wwid_keeps_the_identifiers_of_the_profile(iscsi_array_factory: ArrayFactory) -> None:
@@ -455,13 +458,13 @@ def test_restore_with_keep_wwid_keeps_the_identifiers_of_the_profile(iscsi_array
     array = iscsi_array_factory(volume, state_dir="state")
     array.pairvol("snapshot", "create", "volume0", "one")
     with array.device() as disk:
-        assert disk.send("0a 000000 01 00", write=b"x" * 512).is_good
+        assert disk.send("WRITE(6)", write=b"x" * 512).is_good
     array.pairvol("snapshot", "restore", "volume0", "one", "--force", "--keep-wwid")
     disk = array.device()
-    assert read_vpd(disk, 0x83) == page
-    assert disk.send("08 000000 01 00", read=512).data == bytes(512)
+    assert disk.send("INQUIRY", page_code=VpdPage.DEVICE_IDENTIFICATION).data == page
+    assert disk.send("READ(6)").data == bytes(512)
     array.restart()
-    assert read_vpd(array.device(), 0x83) == page
+    assert array.device().send("INQUIRY", page_code=VpdPage.DEVICE_IDENTIFICATION).data == page
 
 
 def test_capture_keeps_the_names_after_a_wrong_additional_length(iscsi_array_factory: ArrayFactory, capture) -> None:

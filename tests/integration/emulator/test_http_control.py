@@ -11,7 +11,7 @@ import pytest
 from pairvol.testing import ArrayFactory, IscsiArray, SessionLost
 from storage_model.options.address import Address
 from target.emulator.control.http_control import ArrayResources, serving_http_control
-from tests.support.fault_commands import read, read_cdb, read_letters, write
+from tests.support.fault_commands import read_letters
 
 
 @pytest.fixture
@@ -38,16 +38,16 @@ async def test_fault_is_active_when_the_request_returns(array: IscsiArray, http)
     second = array.device(1)
     for _ in range(10):
         (added,) = await call(http, "POST", "/luns/1/faults", "fail,on=read,lba=100")
-        assert (read(first, 100).sense, read(second, 100).sense) == (None, "3/11/00")
+        assert (first.send("READ(10)", lba=100).sense, second.send("READ(10)", lba=100).sense) == (None, "3/11/00")
         assert await call(http, "GET", "/luns/0/faults") == []
         assert await call(http, "DELETE", "/luns/1/faults") == [added | {"hits": 1, "active": False}]
-        assert read(second, 100).is_good
+        assert second.send("READ(10)", lba=100).is_good
 
 
 async def test_hang_is_awaited_and_released(array: IscsiArray, http) -> None:
     (added,) = await call(http, "POST", "/faults", "hang,on=read")
     waiting = asyncio.create_task(call(http, "GET", f"/faults/{added['id']}?hits=1"))
-    pending = array.device(host="a").submit(read_cdb(5), read=512)
+    pending = array.device(host="a").submit("READ(10)", lba=5)
     assert (await waiting)["waiting"] == 1
     await call(http, "DELETE", f"/faults/{added['id']}")
     assert pending.result().is_good
@@ -64,8 +64,9 @@ async def test_array_is_controlled(array: IscsiArray, http) -> None:
     changes = ("/unit-attention", "3F/0E"), ("/luns/0/size", "2M"), ("/ports/2/alua", "standby")
     for (path, body), sense in zip(changes, ("6/3F/0E", "6/2A/09", "6/2A/06"), strict=True):
         await call(http, "POST", path, body)
-        assert read(disk).sense == sense
-    assert await call(http, "POST", "/ping?host=host-a") == {"answered": True} and write(disk).is_good
+        assert disk.send("READ(10)").sense == sense
+    assert await call(http, "POST", "/ping?host=host-a") == {"answered": True}
+    disk.write(0, b"x" * 512)
     for outage, body, end in (("/power-cut", "seed=1", "/restart"), ("/ports/1/down", "", "/ports/1/up")):
         await call(http, "POST", outage, body)
         with pytest.raises(SessionLost):
@@ -116,7 +117,7 @@ async def test_restart_completes_after_its_client_has_disconnected(array: IscsiA
     for _ in range(2):  # the server has seen the disconnect when it answers later requests
         await call(http, "GET", "/faults")
     array.thread.call(can_continue.set)
-    assert await asyncio.to_thread(has_ended.wait, 10) and read(array.device()).is_good
+    assert await asyncio.to_thread(has_ended.wait, 10) and array.device().send("READ(10)").is_good
 
 
 @pytest.mark.parametrize(
@@ -137,7 +138,7 @@ async def test_restart_completes_after_its_client_has_disconnected(array: IscsiA
 async def test_invalid_request_is_explained_and_changes_nothing(array, http, method, path, body, status, message):
     async with http.request(method, path, data=body) as response:
         assert response.status == status and message in await response.text()
-    assert read(array.device()).is_good
+    assert array.device().send("READ(10)").is_good
 
 
 @pytest.mark.parametrize("headers", [{"Origin": "https://example.org"}, {"Host": "example.org:80"}])
@@ -151,14 +152,14 @@ async def test_query_parameter_that_would_be_ignored_is_rejected(array: IscsiArr
     for method, path in (("POST", "/faults?host=a"), ("POST", "/power-cut?seed=1"), ("GET", "/faults/1?timeout=1")):
         async with http.request(method, path, data="busy") as response:
             assert response.status == 400 and "has no query parameter" in await response.text()
-    assert read(array.device(host="a")).is_good
+    assert array.device(host="a").send("READ(10)").is_good
     assert await call(http, "POST", "/ping?host=a") == {"answered": True}
 
 
 async def test_snapshot_is_taken_restored_and_deleted(array: IscsiArray, http) -> None:
-    write(array.device(), 0, b"a")
+    array.device().write(0, b"a" * 512)
     path = f"/snapshots/{(await call(http, 'POST', '/snapshots'))['id']}"
-    write(array.device(), 0, b"b")
+    array.device().write(0, b"b" * 512)
     await call(http, "POST", f"{path}/restore")
     assert read_letters(array.device()) == b"a"
     await call(http, "DELETE", path)
@@ -169,7 +170,7 @@ async def test_snapshot_is_taken_restored_and_deleted(array: IscsiArray, http) -
 async def test_volume_is_added_written_and_read(array: IscsiArray, http) -> None:
     assert (await call(http, "POST", "/luns", "4M,vendor=ACME"))["lun"] == 2
     await call(http, "POST", "/luns/2/blocks/8", " " * 512)
-    assert read(array.device(2), 8).data == b" " * 512
+    assert array.device(2).read(8) == b" " * 512
     async with http.get("/luns/2/blocks/7?blocks=2") as response:
         assert await response.read() == bytes(512) + b" " * 512
 
@@ -183,7 +184,7 @@ async def test_client_cannot_open_a_file_as_a_volume(size: str, http, tmp_path: 
 
 async def test_added_volume_can_emulate_only_a_shipped_profile(array: IscsiArray, http, tmp_path: Path) -> None:
     await call(http, "POST", "/luns", "4M,emulate=tgt,max-transfer=4K")
-    assert array.device(2).send("12 00 00 0024 00", read=36).data[8:11] == b"IET"
+    assert array.device(2).inquiry().vendor == "IET"
     (tmp_path / "tgt").write_text("keep_identifiers = true")
     async with http.post("/luns", data=f"4M,emulate={tmp_path}/tgt") as response:
         assert response.status == 400
@@ -195,13 +196,13 @@ async def test_lun_is_chosen_removed_and_reused(array: IscsiArray, http) -> None
     assert await call(http, "GET", "/luns") == [await call(http, "GET", f"/luns/{lun}") for lun in (0, 1, 9)]
     disk = array.device(9)
     await call(http, "DELETE", "/luns/9")
-    assert read(disk).sense == "5/25/00"
+    assert disk.send("READ(10)").sense == "5/25/00"
     assert (await call(http, "POST", "/luns", "1M,lun=9"))["wwid"] != old["wwid"]
-    assert [read(disk).sense for _ in range(2)] == ["6/29/00", None]
+    assert [disk.send("READ(10)").sense for _ in range(2)] == ["6/29/00", None]
 
 
 async def test_alua_state_is_set_for_one_lun(array: IscsiArray, http) -> None:
     await call(http, "POST", "/luns/1/ports/2/alua", "unavailable")
-    assert [read(array.device(lun, port=2)).sense for lun in (0, 1)] == [None, "2/04/0C"]
+    assert [array.device(lun, port=2).send("READ(10)").sense for lun in (0, 1)] == [None, "2/04/0C"]
     assert await call(http, "GET", "/luns/1/ports/2/alua") == {"state": "unavailable"}
     assert await call(http, "GET", "/luns/0/ports/2/alua") == {"state": "active/optimized"}

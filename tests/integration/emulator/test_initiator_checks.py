@@ -6,11 +6,12 @@ import sys
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
 
-from pairvol.testing import ActiveActivePair, ArrayFactory, ArrayPair, IscsiArray, Reserve6, UserError
+from pairvol.testing import ActiveActivePair, ArrayFactory, ArrayPair, IscsiArray, Reserve6, UserError, VpdPage
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards import iscsi_pdu as pdus
 from storage_model.standards.iscsi_stream import encode_pdu
@@ -74,7 +75,7 @@ def test_bug_in_the_checks_is_logged_and_spares_the_connection(
     iscsi_array: IscsiArray, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, method: str
 ) -> None:
     monkeypatch.setattr(ConnectionObserver, method, lambda *_: 1 / 0)
-    assert iscsi_array.device().send("00 00 00 00 00 00").is_good
+    assert iscsi_array.device().send("TEST UNIT READY").is_good
     iscsi_array.drop_sessions()
     assert caplog.text.count("internal error in the initiator checks") == 1
 
@@ -133,7 +134,7 @@ def test_rule_that_is_tolerated_over_http_passes_strict(require_tool: Callable[[
 
 def test_scan_of_a_scsi_2_target_may_have_the_lun_in_the_cdb(iscsi_array: IscsiArray) -> None:
     iscsi_array.reply("INQUIRY", data=bytes.fromhex("00 00 02 02 1f").ljust(36, b"\0"), lun=0)
-    assert iscsi_array.device(0).send("12 00 00 00 24 00", read=36).data[2] == 2
+    assert iscsi_array.device(0).inquiry().version == 2
     iscsi_array.device(1).send("12 20 00 00 24 00", read=36)
     assert iscsi_array.violations == []
 
@@ -141,7 +142,7 @@ def test_scan_of_a_scsi_2_target_may_have_the_lun_in_the_cdb(iscsi_array: IscsiA
 def test_reply_at_one_site_may_be_trusted_at_the_other(active_active_pair: ActiveActivePair) -> None:
     active_active_pair.a.reply("READ CAPACITY(10)", data=bytes.fromhex("001fffff 00000200"))
     assert active_active_pair.a.device().send("25" + "00" * 9, read=8).is_good
-    assert active_active_pair.b.device().send("08 1fffff 01 00", read=512).sense == "5/21/00"
+    assert active_active_pair.b.device().send("READ(6)", lba=0x1FFFFF).sense == "5/21/00"
     assert active_active_pair.b.violations == []
 
 
@@ -192,7 +193,7 @@ async def test_libiscsi_and_qemu_break_only_the_documented_rules(
 def test_transfer_limit_is_the_one_that_the_volume_reports(iscsi_array_factory: ArrayFactory) -> None:
     array = iscsi_array_factory("64M,max-transfer=64K")
     for blocks in (128, 129):
-        array.device().send(f"28 00 00000000 00 {blocks:04X} 00", read=512 * blocks)
+        array.device().send("READ(10)", blocks=blocks)
     assert [each.detail for each in array.violations] == ["MAXIMUM TRANSFER LENGTH is 128, but READ(10) has 129"]
 
 
@@ -225,35 +226,35 @@ def test_initiator_may_trust_an_injected_reply(
 
 
 @pytest.mark.parametrize(
-    ("fault", "query"),
+    ("fault", "fields"),
     [
-        ("fail,sense=5/24/00,on=INQUIRY,page=0xb0", "12 01 b0 0040 00"),
-        ("short=8,on=INQUIRY,page=0xb0", "12 01 b0 0040 00"),
-        ("busy,on=INQUIRY,page=0xb0", "12 01 b0 0040 00"),
-        ("hang,on=INQUIRY,page=0xb0", "12 01 b0 0040 00"),
-        ("short=4,on=INQUIRY,page=0", "12 01 00 0040 00"),
-        ("short=2,on=INQUIRY", "12 00 00 0040 00"),
+        ("fail,sense=5/24/00,on=INQUIRY,page=0xb0", {"page_code": VpdPage.BLOCK_LIMITS}),
+        ("short=8,on=INQUIRY,page=0xb0", {"page_code": VpdPage.BLOCK_LIMITS}),
+        ("busy,on=INQUIRY,page=0xb0", {"page_code": VpdPage.BLOCK_LIMITS}),
+        ("hang,on=INQUIRY,page=0xb0", {"page_code": VpdPage.BLOCK_LIMITS}),
+        ("short=4,on=INQUIRY,page=0", {"page_code": VpdPage.SUPPORTED_PAGES}),
+        ("short=2,on=INQUIRY", {}),
     ],
 )
 def test_limit_that_a_fault_has_hidden_is_not_checked(
-    iscsi_array_factory: ArrayFactory, fault: str, query: str
+    iscsi_array_factory: ArrayFactory, fault: str, fields: dict[str, Any]
 ) -> None:
     array = iscsi_array_factory(["1M,max-transfer=4K"] * 2)
     injected = array.fault(f"{fault},times=1")
     device = array.device()
-    device.submit(query, read=64)
+    device.submit("INQUIRY", read=64, **fields)
     injected.wait()
-    device.send("08 000000 10 00", read=8192)
+    device.send("READ(6)", blocks=16)
     assert (injected.hits, array.violations) == (1, [])
-    array.device(1).send("08 000000 10 00", read=8192)
+    array.device(1).send("READ(6)", blocks=16)
     assert [each.rule for each in array.violations] == ["transfer-limit"]
 
 
 def test_fault_on_another_page_hides_no_limit(iscsi_array_factory: ArrayFactory) -> None:
     array = iscsi_array_factory("1M,max-transfer=4K")
     array.fault("fail,on=INQUIRY,page=0x83")
-    assert not array.device().send("12 01 83 0040 00", read=64).is_good
-    array.device().send("08 000000 10 00", read=8192)
+    assert not array.device().send("INQUIRY", page_code=VpdPage.DEVICE_IDENTIFICATION, read=64).is_good
+    array.device().send("READ(6)", blocks=16)
     assert [each.rule for each in array.violations] == ["transfer-limit"]
 
 

@@ -8,10 +8,11 @@ from typing import Any
 import pytest
 
 from initiator_shim.device import Rewrite
-from pairvol.testing import ArrayFactory, Device, IscsiArray, SessionError, TaskFunction
+from pairvol.testing import ArrayFactory, Device, IscsiArray, SessionError, TaskFunction, VpdPage
 from storage_model.standards import iscsi_pdu as pdus
 from storage_model.standards.iscsi_pdu import DataOutPdu, LoginRequestPdu, NopOutPdu, Pdu, ScsiCommandPdu
 from storage_model.standards.iscsi_stream import encode_pdu
+from storage_model.standards.scsi_pages import unmap_parameter_list
 from target.emulator.checks import observer
 from target.emulator.checks.rules import Rule
 from target.testing.harness.waiting import wait_until
@@ -20,23 +21,20 @@ Action = Callable[[IscsiArray, Device], object]
 SMALL_BURSTS = {"FirstBurstLength": 2048, "MaxBurstLength": 2048, "MaxRecvDataSegmentLength": 1024}
 MUTUAL_CHAP = "host", "secret-of-the-host", "array", "secret-of-the-array"
 CHALLENGE = bytes(range(32))
-TEST_UNIT_READY = "00 00 00 00 00 00"
 LUN_1 = pdus.lun_to_bytes(1)
 TaskRequest = pdus.TaskManagementRequestPdu
 
 
-def send(cdb: str, **transfer: Any) -> Action:
-    return lambda array, device: device.submit(cdb, **transfer)
+def send(command: str, **arguments: Any) -> Action:
+    return lambda array, device: device.submit(command, **arguments)
 
 
-WRITE = send("2A 00 00000000 00 000C 00", write=bytes(6144))  # immediate data, unsolicited data, and two R2Ts
-NO_DATA = send(TEST_UNIT_READY)
+WRITE = send("WRITE(10)", write=bytes(6144))  # immediate data, unsolicited data, and two R2Ts
+NO_DATA = send("TEST UNIT READY")
 
 
 def unmap(*lengths: int) -> Action:
-    descriptors = b"".join(bytes(8) + length.to_bytes(4) + bytes(4) for length in lengths)
-    data = (len(descriptors) + 6).to_bytes(2) + len(descriptors).to_bytes(2) + bytes(4) + descriptors
-    return send(f"42 00 00000000 00 {len(data):04X} 00", write=data)
+    return send("UNMAP", write=unmap_parameter_list((0, length) for length in lengths))
 
 
 def manage(function: TaskFunction) -> Action:
@@ -45,8 +43,8 @@ def manage(function: TaskFunction) -> Action:
 
 def hold_two_commands(array: IscsiArray, device: Device) -> None:
     array.hold(on="any")
-    device.submit(TEST_UNIT_READY)
-    device.send(TEST_UNIT_READY, timeout=0.05)
+    device.submit("TEST UNIT READY")
+    device.send("TEST UNIT READY", timeout=0.05)
 
 
 def request_logout(array: IscsiArray, device: Device) -> None:
@@ -151,7 +149,7 @@ CASES = [
     Case(Rule.UNUSED_FIELD, "in unsolicited data", change(DataOutPdu, lambda pdu: not is_solicited(pdu), lun=LUN_1)),
     Case(Rule.UNUSED_FIELD, "NSG is 1", change(LoginRequestPdu, lambda pdu: not pdu.transit, nsg=1), chap=MUTUAL_CHAP),
     Case(Rule.UNUSED_FIELD, "RefCmdSN is 5", change(TaskRequest, ref_cmd_sn=5), manage(TaskFunction.ABORT_TASK_SET)),
-    Case(Rule.PADDING, "not zero", flip_bit(ScsiCommandPdu, -1), send("15 10 0000 01 00", write=b"\0")),
+    Case(Rule.PADDING, "not zero", flip_bit(ScsiCommandPdu, -1), send("MODE SELECT(6)", write=b"\0")),
     Case(Rule.AHS, "AHSType 03h is reserved", change(ScsiCommandPdu, ahs=bytes.fromhex("0001 03 00")), NO_DATA),
     Case(Rule.DIGEST, "header digest", flip_bit(ScsiCommandPdu, 48, digests=True), digests=True),
     Case(Rule.DIGEST, "data digest", flip_bit(DataOutPdu, -1, digests=True), digests=True),
@@ -200,8 +198,8 @@ CASES = [
     Case(Rule.RETRY_CHANGED, "CDB) changed from 00", on(ScsiCommandPdu, retry_with_another_cdb), NO_DATA),
     Case(Rule.ABORT_PENDING, "was reused before", on(ScsiCommandPdu, reuse_tag_during_reset), NO_DATA),
     Case(Rule.COMMAND_FLAGS, "the F bit", change(ScsiCommandPdu, final=False), NO_DATA),
-    Case(Rule.COMMAND_FLAGS, "WRITE(10) has R=1 and W=0", act=send("2A 00 00000000 00 0001 00", read=512)),
-    Case(Rule.EXPECTED_LENGTH, "transfers 1024 bytes", act=send("28 00 00000000 00 0002 00", read=512)),
+    Case(Rule.COMMAND_FLAGS, "WRITE(10) has R=1 and W=0", act=send("WRITE(10)", read=512)),
+    Case(Rule.EXPECTED_LENGTH, "transfers 1024 bytes", act=send("READ(10)", blocks=2, read=512)),
     Case(Rule.UNSOLICITED_DATA, "InitialR2T is Yes", change(ScsiCommandPdu, final=False), login={"InitialR2T": True}),
     Case(Rule.UNSOLICITED_DATA, "ImmediateData is No", change(ScsiCommandPdu, data=bytes(512)),
          login={"InitialR2T": True, "ImmediateData": False}),
@@ -228,14 +226,14 @@ CASES = [
     Case(Rule.TIME2WAIT, "DefaultTime2Wait is 3600", act=reinstate_at_once, login={"DefaultTime2Wait": 3600}),
     Case(Rule.ACA, "NACA", act=send("00 00 00 00 00 04")),
     Case(Rule.CDB_RESERVED, "byte 1 of TEST UNIT READY has the reserved bits 20h", act=send("00 20 00 00 00 00")),
-    Case(Rule.INQUIRY_PAGE, "83h", act=send("12 00 83 00 FF 00", read=255)),
-    Case(Rule.LBA_RANGE, "2 blocks at LBA 2097151", act=send("28 00 001FFFFF 00 0002 00", read=1024)),
+    Case(Rule.INQUIRY_PAGE, "83h", act=send("INQUIRY", evpd=False, page_code=VpdPage.DEVICE_IDENTIFICATION, read=255)),
+    Case(Rule.LBA_RANGE, "2 blocks at LBA 2097151", act=send("READ(10)", lba=2097151, blocks=2)),
     Case(Rule.TRANSFER_LIMIT, "is 65536, but READ(12) has 65537",
-         act=send("A8 00 00000000 00010001 0000", read=65537 * 512)),
+         act=send("READ(12)", blocks=65537)),
     Case(Rule.UNMAP_LIMIT, "LBA COUNT is 1048576, but UNMAP has 1048577", act=unmap(1 << 20, 1)),
     Case(Rule.UNMAP_LIMIT, "DESCRIPTOR COUNT is 256, but UNMAP has 257", act=unmap(*[1] * 257)),
-    Case(Rule.WRITE_SAME_LIMIT, "has 262145", act=send("93 00 0000000000000000 00040001 0000", write=bytes(512))),
-    Case(Rule.WRITE_SAME_LIMIT, "WSNZ", act=send("41 00 00000000 00 0000 00", write=bytes(512))),
+    Case(Rule.WRITE_SAME_LIMIT, "has 262145", act=send("WRITE SAME(16)", blocks=262145, write=bytes(512))),
+    Case(Rule.WRITE_SAME_LIMIT, "WSNZ", act=send("WRITE SAME(10)", blocks=0, write=bytes(512))),
 ]
 # fmt: on
 
@@ -268,7 +266,7 @@ def test_built_in_initiator_breaks_no_rule(
 ) -> None:
     array = iscsi_array_factory(["1M", "1GiB"], login={**SMALL_BURSTS, **login}, chap=MUTUAL_CHAP)
     with array.device(lun=1, digests=digests) as device:
-        last_block = send("28 00 001FFFFF 00 0001 00", read=512)
+        last_block = send("READ(10)", lba=2097151)
         replies: list[Any] = [act(array, device) for act in (*[WRITE] * 150, last_block, unmap(*[4096] * 256))]
         assert all(each.result().is_good for each in replies)
         assert array.ping()
@@ -289,6 +287,6 @@ def test_injected_fault_causes_no_report(iscsi_array_factory: ArrayFactory, faul
     with array.device(digests=True) as device, suppress(SessionError):
         for _ in range(2):
             WRITE(array, device)
-            device.send("28 00 00000000 00 0008 00", read=4096, timeout=0.2)
+            device.send("READ(10)", blocks=8, timeout=0.2)
     assert injected.hits == 1
     assert array.violations == []

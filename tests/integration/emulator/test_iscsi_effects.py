@@ -31,8 +31,9 @@ from storage_model.standards.iscsi_pdu import (
 )
 from target.emulator.faults.iscsi_effects import MAX_PAUSED_REQUESTS
 from target.iscsi.connection import Connection
+from tests.support.cdbs import write_cdb
 from tests.support.client_tools import run_tool
-from tests.support.fault_commands import read, read_letters, write, write_cdb
+from tests.support.fault_commands import read_letters
 from tests.support.raw_initiator import RUDE, RawInitiator
 
 CHAP = ("user", "secret123456")
@@ -43,9 +44,9 @@ def test_connection_is_reset_at_the_chosen_command(iscsi_array: IscsiArray, effe
     disk = iscsi_array.device()
     other = iscsi_array.device()
     iscsi_array.fault(effect, on="write", after=1)
-    assert write(disk, 0, b"a").is_good
+    disk.write(0, b"a" * 512)
     with pytest.raises(SessionLost, match="reset by peer"):
-        write(disk, 1, b"b")
+        disk.write(1, b"b" * 512)
     assert read_letters(other, 0, 2) == stored
 
 
@@ -69,9 +70,9 @@ def test_bad_digest_hits_only_sessions_that_use_digests(iscsi_array: IscsiArray,
     fault = iscsi_array.fault(f"bad-digest={digest}", on="read", after=1)
     plain = iscsi_array.device()
     checked = iscsi_array.device(digests=True)
-    assert read(plain).is_good and read(plain).is_good and read(checked).is_good
+    assert plain.send("READ(10)").is_good and plain.send("READ(10)").is_good and checked.send("READ(10)").is_good
     with pytest.raises(SessionError, match="digest"):
-        read(checked)
+        checked.send("READ(10)")
     assert fault.hits == 1
 
 
@@ -81,7 +82,7 @@ def test_failed_reset_has_no_effect(iscsi_array: IscsiArray) -> None:
     iscsi_array.fail(on="TARGET WARM RESET", status="NOT SUPPORTED")
     assert disk.task_management(TaskFunction.LOGICAL_UNIT_RESET) == TaskFunctionResponse.REJECTED
     assert disk.task_management(TaskFunction.TARGET_WARM_RESET) == TaskFunctionResponse.NOT_SUPPORTED
-    assert read(disk).is_good
+    assert disk.send("READ(10)").is_good
     assert [each.outcome for each in iscsi_array.requests] == ["SUCCESS", "REJECTED", "NOT SUPPORTED", "GOOD"]
 
 
@@ -89,7 +90,7 @@ def test_ignored_abort_leaves_the_command_pending(iscsi_array: IscsiArray) -> No
     disk = iscsi_array.device()
     ignored = iscsi_array.fault("ignore", on="ABORT TASK")
     with iscsi_array.hold(on="write") as held:
-        pending = disk.submit(write_cdb(0), write=b"x" * 512)
+        pending = disk.submit("WRITE(10)", write=b"x" * 512)
         held.wait()
         pending.cancel()
         ignored.wait()
@@ -100,7 +101,7 @@ def test_delayed_reset_is_executed_late(iscsi_array: IscsiArray) -> None:
     disk = iscsi_array.device()
     iscsi_array.delay(0.05, on="LOGICAL UNIT RESET")
     assert disk.task_management(TaskFunction.LOGICAL_UNIT_RESET) == TaskFunctionResponse.COMPLETE
-    assert (iscsi_array.requests[-1].duration or 0) >= 0.049 and read(disk).sense == "6/29/03"
+    assert (iscsi_array.requests[-1].duration or 0) >= 0.049 and disk.send("READ(10)").sense == "6/29/03"
 
 
 def test_ignored_nop_does_not_block_commands(iscsi_array: IscsiArray) -> None:
@@ -108,7 +109,7 @@ def test_ignored_nop_does_not_block_commands(iscsi_array: IscsiArray) -> None:
     iscsi_array.fault("ignore", on="nop", times=1)
     with pytest.raises(CommandTimeout):
         disk.ping(timeout=0.02)
-    assert read(disk).is_good
+    assert disk.send("READ(10)").is_good
     disk.ping()
 
 
@@ -129,8 +130,8 @@ def test_ping_closes_only_the_session_whose_reply_is_ignored(iscsi_array: IscsiA
     iscsi_array.fault("ignore", on="nop-reply", host="a")
     assert iscsi_array.ping(host="b") and not iscsi_array.ping(1, host="a")
     with pytest.raises(SessionLost):
-        read(a)
-    assert read(b).is_good
+        a.send("READ(10)")
+    assert b.send("READ(10)").is_good
 
 
 @pytest.mark.parametrize(
@@ -160,7 +161,7 @@ def test_slow_login_outlasts_the_login_timeout_of_the_array(iscsi_array_factory:
     array.array.portal.limits = replace(array.array.portal.limits, login_timeout=1.0)
     array.delay(1.1, on="login")
     begun = time.monotonic()
-    assert read(array.device()).is_good and time.monotonic() - begun >= 1.1
+    assert array.device().send("READ(10)").is_good and time.monotonic() - begun >= 1.1
 
 
 @pytest.mark.parametrize("effect", ["ignore", "hang", "disconnect"])
@@ -170,7 +171,7 @@ def test_unanswered_login_leaves_nothing_behind(iscsi_array: IscsiArray, effect:
     with pytest.raises(SessionLost):
         iscsi_array.device(timeout=1)
     fault.wait()
-    assert read(iscsi_array.device()).is_good
+    assert iscsi_array.device().send("READ(10)").is_good
     iscsi_array.drop_sessions()
     assert iscsi_array.requests[0].outcome == "ended without status"
 
@@ -215,7 +216,7 @@ async def test_slow_logout_outlasts_the_logout_timeout_of_the_array(iscsi_array:
 def test_login_fault_redirects_once(iscsi_array_factory: ArrayFactory, chap: tuple[str, str] | None) -> None:
     array = iscsi_array_factory(ports=2, chap=chap)
     array.fault(f"redirect={array.port(2).address}", times=1)
-    assert read(array.device()).is_good and read(array.device()).is_good
+    assert array.device().send("READ(10)").is_good and array.device().send("READ(10)").is_good
     assert [each.port for each in array.commands] == [2, 1]
 
 

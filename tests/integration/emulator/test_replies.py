@@ -52,7 +52,7 @@ def test_reply_bypasses_no_unit_attention_or_reservation(iscsi_array: IscsiArray
     disk = iscsi_array.device()
     iscsi_array.unit_attention("2A/09")
     assert disk.send(VENDOR_CDB).sense == "6/2A/09"
-    assert iscsi_array.device(host="b").send("16 00 00 00 00 00").is_good
+    assert iscsi_array.device(host="b").send("RESERVE(6)").is_good
     assert (disk.send(VENDOR_CDB).status, fault.hits) == (ScsiStatus.RESERVATION_CONFLICT, 0)
 
 

@@ -17,7 +17,6 @@ from pairvol.testing import Device
 from storage_model.options.address import split_address
 from target.testing.harness.processes import ROOT, free_port
 from tests.support.array_command import ANY, assert_user_error, run
-from tests.support.fault_commands import read, write
 
 USE_THE_ARRAY = """
 import os, sys, urllib.request
@@ -184,7 +183,8 @@ def test_token_is_required_and_admits_any_host_name(monkeypatch: pytest.MonkeyPa
 
 def connect(url: str) -> Device:
     disk = Device(url, "iqn.2026-11.org.pairvol:host", clear_unit_attention=False)
-    disk.send(bytes(6))  # takes the power-on unit attention
+    disk.block_size = 512  # a READ CAPACITY would get the errors that the tests expect
+    disk.send("TEST UNIT READY")  # takes the power-on unit attention
     return disk
 
 
@@ -198,8 +198,9 @@ def test_two_sites_have_their_own_resources(monkeypatch: pytest.MonkeyPatch, tmp
         assert request(control, "POST /sites/b/faults", "reply=6869,on=0xe7\nfull")[0] == 201
         with connect(urls[0]) as a, connect(urls[1]) as b:
             assert [disk.send("e7", read=8).data for disk in (a, b)] == [b"", b"hi"]
-            assert write(a, 2047).is_good and read(b, 2048).sense == "5/21/00"
-            assert request(control, "GET /sites/b/luns/0/blocks/2047") == (200, read(a, 2047).data.decode())
+            a.write(2047, b"x" * 512)
+            assert b.send("READ(10)", lba=2048).sense == "5/21/00"
+            assert request(control, "GET /sites/b/luns/0/blocks/2047") == (200, a.read(2047).decode())
         assert request(control, "GET /sites/a/faults/1")[0] == 404
         assert request(control, "POST /link/cut", "loud")[0] == 400
     assert not list(tmp_path.iterdir())
@@ -232,18 +233,18 @@ def test_access_rule_applies_to_both_sites() -> None:
     with running("--two-sites", "--access=lun=0,read-only") as (_, *urls):
         for url in urls:
             with Device(url) as disk:
-                assert read(disk).is_good and write(disk).sense == "7/27/00"
+                assert disk.send("READ(10)").is_good
+                assert disk.send("WRITE(10)", write=b"x" * 512).sense == "7/27/00"
 
 
 @pytest.mark.slow
 def test_quorum_disk_has_one_owner_at_the_urls_of_the_environment() -> None:
-    reserve = "16 00 00 00 00 00"
     with running("--two-sites", "--quorum") as (control, quorum_a, _, quorum_b, _):
         assert request(control, "GET /wait/armed") == (204, "")
         assert json.loads(request(control, "GET /owner")[1]) == {"owner": None, "site": None}
         with Device(quorum_a, retry_unit_attention=True) as a, connect(quorum_b) as b:
-            assert b.send(reserve).is_good
-            assert not a.send(reserve).is_good
+            assert b.send("RESERVE(6)").is_good
+            assert not a.send("RESERVE(6)").is_good
             assert json.loads(request(control, "GET /owner")[1]) == {"owner": b.initiator_name, "site": "b"}
             assert request(control, "GET /wait/armed?timeout=0")[0] == 504
 
@@ -266,7 +267,7 @@ def test_quorum_disk_with_a_fence_level_needs_the_link() -> None:
 
         request(control, "POST /link/cut")
         with Device(data_a, retry_unit_attention=True) as disk:
-            assert write(disk).sense == "2/04/0A"
+            assert disk.send("WRITE(10)", write=b"x" * 512).sense == "2/04/0A"
 
 
 @pytest.mark.slow

@@ -9,6 +9,7 @@ from pairvol.testing import (
     ArrayFactory,
     Device,
     IscsiArray,
+    ReservationType,
     ScsiStatus,
     TaskFunction,
     TaskFunctionResponse,
@@ -18,25 +19,10 @@ from pairvol.testing import (
 )
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PairControlOut, PairOut
 from storage_model.requests import COMMANDS
-from storage_model.standards.scsi_cdb import PrOutAction
 from target.emulator.faults.fault import MAX_FAULTS
 from target.scsi.commands.table import COMMAND_ROWS
 from target.scsi.unit.command_row import CommandRow, DataDirection
-from tests.support.fault_commands import (
-    FLUSH,
-    RESERVE_6,
-    TEST_UNIT_READY,
-    abort,
-    read,
-    read_cdb,
-    read_letters,
-    reserve_out,
-    write,
-    write_cdb,
-)
-
-UNMAP = "42 00 00 00 00 00 00 0018 00"
-UNMAP_OF_5 = bytes.fromhex("0016 0010 00000000 0000000000000005 00000001 00000000")
+from tests.support.fault_commands import abort, make_blocks, read_letters
 
 
 @pytest.fixture
@@ -63,70 +49,72 @@ def test_every_command_row_can_be_failed(shared: tuple[IscsiArray, Device], row:
 
 
 @pytest.mark.parametrize(
-    ("fault", "cdb", "data", "sense", "lba"),
+    ("fault", "command", "fields", "sense", "lba"),
     [
-        ("fail,on=read,lba=5", read_cdb(3, 4), b"", "3/11/00", 5),
-        ("fail,on=write,lba=5,blocks=2", write_cdb(6), bytes(512), "3/0C/00", 6),
-        ("fail,lba=5", UNMAP, UNMAP_OF_5, "3/0C/00", 5),
-        ("fail,on=flush", FLUSH, b"", "3/0C/00", None),
-        ("fail,lba=5,sense=4/44/00", read_cdb(5), b"", "4/44/00", 5),
-        ("fail,sense=2/04/01", read_cdb(5), b"", "2/04/01", None),
-        ("fail,on=any", TEST_UNIT_READY, b"", "4/44/00", None),
-        ("full", write_cdb(0), bytes(512), "7/27/07", None),
+        ("fail,on=read,lba=5", "READ(10)", {"lba": 3, "blocks": 4}, "3/11/00", 5),
+        ("fail,on=write,lba=5,blocks=2", "WRITE(10)", {"lba": 6, "write": bytes(512)}, "3/0C/00", 6),
+        ("fail,lba=5", "UNMAP", {"lba": 5, "blocks": 1}, "3/0C/00", 5),
+        ("fail,on=flush", "SYNCHRONIZE CACHE(10)", {}, "3/0C/00", None),
+        ("fail,lba=5,sense=4/44/00", "READ(10)", {"lba": 5}, "4/44/00", 5),
+        ("fail,sense=2/04/01", "READ(10)", {"lba": 5}, "2/04/01", None),
+        ("fail,on=any", "TEST UNIT READY", {}, "4/44/00", None),
+        ("full", "WRITE(10)", {"write": bytes(512)}, "7/27/07", None),
     ],
 )
-def test_failed_command_has_the_sense_code_and_lba(iscsi_array, disk, fault, cdb, data, sense, lba) -> None:
+def test_failed_command_has_the_sense_code_and_lba(iscsi_array, disk, fault, command, fields, sense, lba) -> None:
     iscsi_array.fault(fault)
-    reply = disk.send(cdb, write=data, read=2048 * (cdb[0] == 0x28))
+    reply = disk.send(command, **fields)
     assert (reply.status, reply.sense, reply.sense.information) == (ScsiStatus.CHECK_CONDITION, sense, lba)
 
 
 @pytest.mark.parametrize("status", ["BUSY", "RESERVATION CONFLICT", "TASK SET FULL", "ACA ACTIVE", "TASK ABORTED"])
 def test_command_with_an_injected_status_is_not_executed(iscsi_array: IscsiArray, disk: Device, status: str) -> None:
     iscsi_array.fail(status=status, times=1)
-    assert write(disk).status is iscsi_array.commands[-1].status is ScsiStatus[status.replace(" ", "_")]
+    reply = disk.send("WRITE(10)", write=b"x" * 512)
+    assert reply.status is iscsi_array.commands[-1].status is ScsiStatus[status.replace(" ", "_")]
     assert read_letters(disk) == b"\0"
 
 
 @pytest.mark.parametrize("error", ["sense=1/17/01", "sense=0/00/00", "status=CONDITION MET"])
 def test_command_that_reports_success_is_executed(iscsi_array: IscsiArray, disk: Device, error: str) -> None:
     iscsi_array.fault(f"fail,{error},times=2")
-    written = write(disk)
-    first = read(disk)
-    second = read(disk)
+    written = disk.send("WRITE(10)", write=b"x" * 512)
+    first = disk.send("READ(10)")
+    second = disk.send("READ(10)")
     assert [each.is_good for each in (written, first, second)] == [False, False, True]
     assert first.data == second.data == b"x" * 512 and written.residual == first.residual == 0
 
 
 def test_recovered_error_does_not_hide_a_real_error(iscsi_array: IscsiArray, disk: Device) -> None:
     iscsi_array.fail(sense="1/17/01")
-    assert read(disk, 1 << 30).sense == "5/21/00"
+    assert disk.send("READ(10)", lba=1 << 30).sense == "5/21/00"
 
 
 @pytest.mark.parametrize("sense", ["3/11/00", (3, 0x11, 0), (3, 0x1100), [3, 0x11, 0]])
 def test_sense_code_is_accepted_as_text_or_numbers(iscsi_array: IscsiArray, disk: Device, sense) -> None:
     iscsi_array.fail(on=[0x28, "flush"], sense=sense)
-    assert read(disk).sense == disk.send(FLUSH).sense == "3/11/00"
+    assert disk.send("READ(10)").sense == disk.send("SYNCHRONIZE CACHE(10)").sense == "3/11/00"
 
 
 def test_short_transfer_reports_a_residual(iscsi_array: IscsiArray, disk: Device) -> None:
     with iscsi_array.fault("short=700", on="write"):
-        assert (write(disk, 0, b"abc").residual, read_letters(disk, 0, 3)) == (1024, b"a\0\0")
+        assert disk.send("WRITE(10)", write=make_blocks(b"abc")).residual == 1024
+    assert read_letters(disk, 0, 3) == b"a\0\0"
     with iscsi_array.fault("short=512") as fault:
-        reply = read(disk, 0, 4)
+        reply = disk.send("READ(10)", blocks=4)
         assert (reply.is_good, reply.data, reply.residual) == (True, b"a" * 512, 1536)
-        assert read(disk).residual == 0 and fault.hits == 1  # the second read is not longer than the limit
+        assert disk.send("READ(10)").residual == 0 and fault.hits == 1  # the second read is not longer than the limit
 
 
 def test_corruption_changes_only_the_matching_blocks(iscsi_array_factory: ArrayFactory, tmp_path) -> None:
     array = iscsi_array_factory(f"1M,file={tmp_path}/disk", record=False)  # large reads could be sent without a copy
     disk = array.device()
-    write(disk, 0, b"a" * 256)
+    disk.write(0, b"a" * 512 * 256)
     with array.fault("corrupt", lba=1):
-        assert read(disk, 0, 256).data[511::512] == b"ab" + b"a" * 254
+        assert disk.read(0, blocks=256)[511::512] == b"ab" + b"a" * 254
     with array.fault("corrupt", on="write"):
-        assert write(disk, 0, b"xx").is_good
-    assert read(disk, 0, 3).data[511::512] == b"yya"
+        disk.write(0, b"x" * 1024)
+    assert disk.read(0, blocks=3)[511::512] == b"yya"
 
 
 @pytest.mark.parametrize(
@@ -136,7 +124,7 @@ async def test_unanswered_command_can_be_aborted(
     iscsi_array: IscsiArray, disk: Device, effect: str, stored: bytes
 ) -> None:
     fault = iscsi_array.fault(effect, times=1)
-    writing = disk.submit(write_cdb(0), write=b"x" * 512)
+    writing = disk.submit("WRITE(10)", write=b"x" * 512)
     fault.wait()
     disk.ping()  # a response to the write would arrive first
     await abort(iscsi_array, writing)
@@ -148,7 +136,7 @@ async def test_unanswered_command_can_be_aborted(
 
 def test_held_commands_run_in_order_when_released(iscsi_array: IscsiArray, disk: Device) -> None:
     with iscsi_array.hold(on="write") as held:
-        writes = [disk.submit(write_cdb(0), write=letter * 512) for letter in (b"a", b"b", b"c")]
+        writes = [disk.submit("WRITE(10)", write=letter * 512) for letter in (b"a", b"b", b"c")]
         held.wait(hits=3)
         assert read_letters(disk) == b"\0" and not any(each.done() for each in writes)
     assert all(each.result().is_good for each in writes) and read_letters(disk) == b"c"
@@ -157,14 +145,14 @@ def test_held_commands_run_in_order_when_released(iscsi_array: IscsiArray, disk:
 def test_hang_ends_with_its_duration(iscsi_array: IscsiArray, disk: Device) -> None:
     begun = time.monotonic()
     fault = iscsi_array.hold(duration=0.2)
-    assert read(disk).is_good and read(disk).is_good
+    assert disk.send("READ(10)").is_good and disk.send("READ(10)").is_good
     assert time.monotonic() - begun >= 0.2 and fault.hits <= 1
 
 
 def test_delay_precedes_an_older_failure(iscsi_array: IscsiArray, disk: Device) -> None:
     iscsi_array.fail()
     iscsi_array.delay(0.05)
-    assert read(disk).sense == "3/11/00"
+    assert disk.send("READ(10)").sense == "3/11/00"
     record = iscsi_array.commands[-1]
     assert record.faults == ("delay=0.05", "fail") and record.duration is not None and record.duration >= 0.049
 
@@ -172,28 +160,28 @@ def test_delay_precedes_an_older_failure(iscsi_array: IscsiArray, disk: Device) 
 def test_reset_aborts_a_held_command(iscsi_array: IscsiArray, disk: Device) -> None:
     other = iscsi_array.device(host="b")
     with iscsi_array.hold(on="write") as held:
-        disk.submit(write_cdb(0), write=b"x" * 512)
+        disk.submit("WRITE(10)", write=b"x" * 512)
         held.wait()
         assert other.task_management(TaskFunction.LOGICAL_UNIT_RESET) == TaskFunctionResponse.COMPLETE
-    assert read(other).sense == "6/29/03" and read_letters(other) == b"\0"
+    assert other.send("READ(10)").sense == "6/29/03" and read_letters(other) == b"\0"
 
 
 @pytest.mark.parametrize("fault", ["fail,sense=1/17/01", "corrupt", "short=0", "lose-reply", "busy", "hang"])
 def test_fault_does_not_bypass_a_reservation(iscsi_array: IscsiArray, disk: Device, fault: str) -> None:
-    iscsi_array.device(host="b").send(RESERVE_6)
+    iscsi_array.device(host="b").send("RESERVE(6)")
     injected = iscsi_array.fault(fault, on="write")
-    assert (write(disk).status, injected.hits) == (ScsiStatus.RESERVATION_CONFLICT, 0)
+    assert (disk.send("WRITE(10)", write=b"x" * 512).status, injected.hits) == (ScsiStatus.RESERVATION_CONFLICT, 0)
 
 
 def test_held_write_of_a_preempted_host_is_not_executed(iscsi_array: IscsiArray, disk: Device) -> None:
     other = iscsi_array.device(host="b")
     for key, device in enumerate((disk, other), 1):
-        assert reserve_out(device, PrOutAction.REGISTER, new_key=key).is_good
-    assert reserve_out(disk, PrOutAction.RESERVE, 1).is_good
+        device.pr_register(key)
+    disk.pr_reserve(1, ReservationType.WRITE_EXCLUSIVE)
     with iscsi_array.hold(on="write", host="a") as held:
-        late = disk.submit(write_cdb(0), write=b"x" * 512)
+        late = disk.submit("WRITE(10)", write=b"x" * 512)
         held.wait()
-        assert reserve_out(other, PrOutAction.PREEMPT, 2, 1).is_good
+        other.pr_preempt(2, 1, ReservationType.WRITE_EXCLUSIVE)
     assert late.result().status is ScsiStatus.RESERVATION_CONFLICT and read_letters(other) == b"\0"
 
 
@@ -204,19 +192,20 @@ def test_faults_never_match_the_commands_that_remove_them(iscsi_array: IscsiArra
         assert disk.send(PairControlOut(PairOut.SET_FAULTS).encode()).is_good
     assert (everything.hits, for_lun.hits) == (0, 0)
     everything.remove()
-    assert read(disk).is_good
+    assert disk.send("READ(10)").is_good
 
 
 def test_fault_matches_only_its_host_port_and_lun(iscsi_array_factory: ArrayFactory) -> None:
     array = iscsi_array_factory(["1M", "1M"], ports=2)
     array.busy(host="a", port=2, lun=1)
     paths = [(lun, host, port) for lun in (0, 1) for host in "ab" for port in (1, 2)]
-    assert [each for each in paths if not read(array.device(*each[:2], port=each[2])).is_good] == [(1, "a", 2)]
+    failing = [each for each in paths if not array.device(*each[:2], port=each[2]).send("READ(10)").is_good]
+    assert failing == [(1, "a", 2)]
 
 
 def test_schedule_counts_only_matching_commands(iscsi_array: IscsiArray, disk: Device) -> None:
     fault = iscsi_array.busy(on="read", after=1, every=2, times=2)
-    results = [write(disk).is_good and read(disk).is_good for _ in range(8)]
+    results = [disk.send("WRITE(10)", write=b"x" * 512).is_good and disk.send("READ(10)").is_good for _ in range(8)]
     assert results == [True, True, False, True, False, True, True, True] and fault.hits == 2
 
 
@@ -225,14 +214,14 @@ def test_fault_interrupts_and_restores_the_fast_path(iscsi_array_factory: ArrayF
     disk = array.device()
     server = array.array.server
     (nexus,) = server.logical_units[0].unit_attentions.nexuses
-    assert read(disk).is_good and server.fast_path_unit(nexus, 0) is not None
+    assert disk.send("READ(10)").is_good and server.fast_path_unit(nexus, 0) is not None
     array.busy(times=1)
-    assert read(disk).status is ScsiStatus.BUSY and server.fast_path_unit(nexus, 0) is not None
+    assert disk.send("READ(10)").status is ScsiStatus.BUSY and server.fast_path_unit(nexus, 0) is not None
 
 
 def test_spent_faults_do_not_count_towards_the_limit(iscsi_array: IscsiArray, disk: Device) -> None:
     iscsi_array.busy(times=1)
-    read(disk)
+    disk.send("READ(10)")
     faults = [iscsi_array.fail(lba=1) for _ in range(MAX_FAULTS)]
     with pytest.raises(UserError, match="at most 1024 active faults"):
         iscsi_array.fail()
@@ -260,7 +249,7 @@ def test_closing_warns_about_each_fault_that_never_fired() -> None:
         array.busy(after=5)
         array.delay(0)
         assert array.full().hits == 0
-        read(array.device())
+        array.device().send("READ(10)")
     assert [str(each.message) for each in warnings] == [
         "fault fail,host=nobody never fired: no matching request reached it",
         "fault busy,after=5 never fired: its schedule skipped all 1 matching requests",
@@ -269,6 +258,6 @@ def test_closing_warns_about_each_fault_that_never_fired() -> None:
 
 def test_wait_fails_at_once_if_the_fault_has_ended(iscsi_array: IscsiArray, disk: Device) -> None:
     fault = iscsi_array.busy(times=1)
-    read(disk)
+    disk.send("READ(10)")
     with pytest.raises(TimeoutError, match="has had 1 of the expected 2 hits"):
         fault.wait(hits=2, timeout=600)

@@ -15,8 +15,8 @@ from initiator_shim.resource_agent.ocf import ExitStatus
 from initiator_shim.resource_agent.ownership import DiskReserved
 from initiator_shim.resource_agent.state import STOP_SECONDS, StateFile, Tenure, is_locked
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import write_cdb
 from tests.support.fake_kernel import CHALLENGE, DATA, QUORUM, WAIT_SECONDS, Devices, FakeKernel, running_kernel
-from tests.support.fault_commands import write_cdb
 from tests.support.quorum_sites import QuorumSites, quorum_sites
 from tests.support.shims import RELEASE_6, RESERVE_6
 

@@ -24,7 +24,6 @@ from tests.support.shims import GOOD, RESERVATION_CONFLICT, RESERVE_6
 
 AGENT = "initiator_shim.resource_agent"
 DATA_LUN = 1
-WRITE_10 = "2a 00 00 00 00 00 00 00 01 00"
 FENCED = [RESERVATION_CONFLICT] * 2
 KEYS = itertools.count(1)
 
@@ -98,7 +97,7 @@ class Node:
 
     def write(self) -> list[int]:
         """Return the status of a write through the shim, and of one at the other site."""
-        return [device.send(WRITE_10, write=bytes(512)).status for device in self._devices[1:]]
+        return [device.send("WRITE(10)", blocks=1, write=bytes(512)).status for device in self._devices[1:]]
 
 
 def make_pause(position: int, loser: Node, winner: Node) -> Callable[[], None]:

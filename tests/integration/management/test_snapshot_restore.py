@@ -103,13 +103,13 @@ def pause(monkeypatch: pytest.MonkeyPatch) -> Iterator[Pause]:
 def fill(array: IscsiArray, byte: bytes, lun: int = 0) -> None:
     with array.device(lun) as device:
         for lba in LBAS:
-            assert device.send(f"2a00{lba:08x}00000100", write=byte * 512).is_good
+            device.write(lba, byte * 512)
 
 
 def read(array: IscsiArray) -> bytes | None:
     """Return the first byte at each of ``LBAS``, or None if the LU is not ready."""
     with array.device() as device:
-        replies = [device.send(f"2800{lba:08x}00000100", read=512) for lba in LBAS]
+        replies = [device.send("READ(10)", lba=lba) for lba in LBAS]
     return bytes(each.data[0] for each in replies) if all(each.is_good for each in replies) else None
 
 
@@ -254,7 +254,7 @@ def test_target_of_a_resync_has_no_snapshot_and_keeps_its_image(array_pair: Arra
     request(a, PairVerb.SPLIT)
     with a.device(1) as device:
         for lba in range(0, 32768, 2048):
-            assert device.send(f"2a00{lba:08x}00080000", write=b"b" * (1 << 20)).is_good
+            device.write(lba, b"b" * (1 << 20))
     a.thread.call(lambda: a.pairs[1].set_copy_rate(1))
     request(a, PairVerb.RESYNC)
     with pytest.raises(UserError, match="inconsistent: it is the target of a copy"):
@@ -343,7 +343,7 @@ def test_hung_disk_at_the_peer_does_not_refuse_a_restore(
     monkeypatch.setattr(b.array.volumes["data"], "check_responds", AsyncMock(side_effect=StoreUnresponsive("stalled")))
     context = Mock(array=b.array, site="b")
     with b.device(1, host="app") as device:
-        device.send("12 01 83 00ff 00", read=255)
+        device.vpd_device_identification()
         effects = b.thread.run(_find_peer_effects.execute(context, {"sizes": {"data": to_json_value(RestoreSize())}}))
     assert "app at b" in str(effects)
 
@@ -429,8 +429,7 @@ def test_host_at_the_unreachable_peer_never_continues_on_restored_data(
     old = get_wwid(active_active_pair.a)
     take_snapshot(a)
     host = b.device(host="unseen")
-    write = "2a000000000000000100"
-    assert host.send(write, write=b"b" * 512).is_good
+    host.write(0, b"b" * 512)
     request(a, PairVerb.SPLIT)
     active_active_pair.link.cut()
     with monkeypatch.context() as patch:
@@ -442,11 +441,11 @@ def test_host_at_the_unreachable_peer_never_continues_on_restored_data(
         active_active_pair.wait_until(
             lambda: all(each.pairs[0].replica.is_connected for each in (a, b)), what="the link"
         )
-        assert not any(host.send(write, write=b"x" * 512).is_good for _ in range(4))
+        assert not any(host.send("WRITE(10)", write=b"x" * 512).is_good for _ in range(4))
     a.thread.call(a.array.restores.resume)
     active_active_pair.wait_until_mirrored(60)
     assert get_wwid(a) == get_wwid(b) != old
-    assert [host.send(write, write=b"x" * 512).sense for _ in range(4)][-1] == "5/25/00"
+    assert [host.send("WRITE(10)", write=b"x" * 512).sense for _ in range(4)][-1] == "5/25/00"
     assert read_file(tmp_path, "a") == read_file(tmp_path, "b") == b"aa"
 
 

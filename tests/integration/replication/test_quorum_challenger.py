@@ -3,26 +3,26 @@
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from pairvol.testing import ActiveActivePair, ArrayPair, Device, ScsiStatus
+from storage_model.standards.scsi_log import PageControl
 from target.testing.sites import TwoSites
 
 pytestmark = pytest.mark.slow
 
-RESERVE = "16 00 00 00 00 00"
 RESET_OCCURRED = "6/29/03"
-START = "1b 00 00 00 01 00"
-CHANGES_OF_THE_UNIT = {
-    "STOP": "1b 00 00 00 00 00",
-    "PREVENT MEDIUM REMOVAL": "1e 00 00 00 01 00",
-    "SEND DIAGNOSTIC": "1d 04 00 00 00 00",
-    "WRITE BUFFER": "3b 02 00 000000 000000 00",
-    "LOG SELECT": "4c 02 40 00 000000 0000 00",
-    "FORMAT UNIT": "04 00 00 00 00 00",
-    "SANITIZE": "48 02 0000000000 0000 00",
-    "UNMAP": "42 00 0000000000 0000 00",
+CHANGES_OF_THE_UNIT: dict[str, dict[str, Any]] = {
+    "START STOP UNIT": {"start": False},
+    "PREVENT ALLOW MEDIUM REMOVAL": {"prevent": 1},
+    "SEND DIAGNOSTIC": {"selftest": True},
+    "WRITE BUFFER": {"mode": 2},
+    "LOG SELECT": {"pcr": True, "pc": PageControl.CUMULATIVE},
+    "FORMAT UNIT": {},
+    "SANITIZE/BLOCK ERASE": {},
+    "UNMAP": {},
 }
 
 
@@ -43,10 +43,10 @@ def quorum(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 def owner(quorum: tuple[TwoSites, int]) -> Iterator[Device]:
     sites, lun = quorum
     with sites.a.host(lun) as device:
-        sites.wait_until(lambda: device.send(RESERVE).is_good)
+        sites.wait_until(lambda: device.send("RESERVE(6)").is_good)
         sites.wait_until_protected()
         yield device
-        assert device.send("17 00 00 00 00 00").is_good
+        assert device.send("RELEASE(6)").is_good
 
 
 def test_renewal_that_a_reset_aborts_gets_the_unit_attention(quorum: tuple[TwoSites, int], owner: Device) -> None:
@@ -55,19 +55,19 @@ def test_renewal_that_a_reset_aborts_gets_the_unit_attention(quorum: tuple[TwoSi
     sites.a.clear_commands()
     sites.link.delay(0.3)
 
-    renewal = owner.submit(RESERVE, timeout=5)
+    renewal = owner.submit("RESERVE(6)", timeout=5)
     sites.wait_until(lambda: any(each.name == "RESERVE(6)" for each in sites.a.commands))
     challenger.reset()
     sites.link.delay(0)
 
     assert renewal.result().is_good  # the device has repeated it
     assert next(each for each in sites.a.commands if each.name == "RESERVE(6)").sense == RESET_OCCURRED
-    assert challenger.send(RESERVE).status is ScsiStatus.RESERVATION_CONFLICT
+    assert challenger.send("RESERVE(6)").status is ScsiStatus.RESERVATION_CONFLICT
 
 
 def change_mode_page(device: Device, select: str) -> ScsiStatus:
-    """Set software write protection, with the MODE SELECT whose CDB is ``select``."""
-    header = bytes(4 if select.startswith("15") else 8)
+    """Set software write protection, with the MODE SELECT that is named ``select``."""
+    header = bytes(4 if select == "MODE SELECT(6)" else 8)
     return device.send(select, write=header + bytes.fromhex("0a0a 0000 08") + bytes(7)).status
 
 
@@ -81,16 +81,15 @@ def test_only_the_owner_changes_the_unit(
     if has_reset:
         loser.reset()
 
-    statuses = {name: loser.send(cdb).status for name, cdb in CHANGES_OF_THE_UNIT.items()}
-    statuses["MODE SELECT(6)"] = change_mode_page(loser, "15 10 00 00 10 00")
-    statuses["MODE SELECT(10)"] = change_mode_page(loser, "55 10 0000000000 0014 00")
+    statuses = {name: loser.send(name, **fields).status for name, fields in CHANGES_OF_THE_UNIT.items()}
+    statuses |= {name: change_mode_page(loser, name) for name in ("MODE SELECT(6)", "MODE SELECT(10)")}
     assert statuses == dict.fromkeys(statuses, ScsiStatus.RESERVATION_CONFLICT)
-    assert loser.send(START).is_good
+    assert loser.send("START STOP UNIT", start=True).is_good
 
-    assert owner.send(RESERVE).is_good
-    assert owner.send("2a 00 00000000 00 0001 00", write=bytes(512)).is_good
-    assert owner.send(CHANGES_OF_THE_UNIT["STOP"]).is_good
-    assert owner.send(START).is_good
+    assert owner.send("RESERVE(6)").is_good
+    owner.write(0, bytes(512))
+    assert owner.send("START STOP UNIT", start=False).is_good
+    assert owner.send("START STOP UNIT", start=True).is_good
 
 
 @pytest.mark.parametrize("site_name", ["a", "b"])
@@ -101,22 +100,22 @@ def test_loser_cannot_make_the_owners_port_unavailable(
     sites, lun = quorum
     site = getattr(sites, site_name)
     descriptors = bytes(4) + bytes((0x03, 0, 0, site.ports[0].number))
-    reply = site.device(1 - lun).send("a4 0a 00000000 00000008 0000", write=descriptors)
+    reply = site.device(1 - lun).send("SET TARGET PORT GROUPS", write=descriptors)
 
     assert reply.sense == "5/20/02"
-    assert owner.send(RESERVE).is_good
+    assert owner.send("RESERVE(6)").is_good
 
 
 def test_reserve_from_before_a_reset_is_no_defence(array_pair: ArrayPair) -> None:
     owner, challenger = array_pair.a.host(), array_pair.b.host()
-    assert owner.send(RESERVE).is_good
+    assert owner.send("RESERVE(6)").is_good
 
     # The array has granted the renewal, and the shim's claim follows the reset.
     with array_pair.a.hold(on="PAIR CONTROL IN") as held:
-        renewal = owner.submit(RESERVE)
+        renewal = owner.submit("RESERVE(6)")
         array_pair.wait_until(lambda: held.hits)
         challenger.reset()
     assert renewal.result().is_good
 
     array_pair.wait_until_armed(timeout=10)
-    assert challenger.send(RESERVE).is_good
+    assert challenger.send("RESERVE(6)").is_good

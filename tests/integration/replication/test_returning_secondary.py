@@ -18,5 +18,5 @@ def test_write_before_the_handshake_waits_for_it(active_active_pair: ActiveActiv
 
     sites.b.restart()
     host.reconnect()
-    assert host.send("2a 00 00000000 00 0001 00", write=b"x" * 512).is_good
+    host.write(0, b"x" * 512)
     assert sites.a.volume().read() == b"x" * 512

@@ -33,8 +33,7 @@ def test_slow_store_at_either_site_gets_one_piece_at_a_time(
     monkeypatch.setattr(volume.backing, "unmap", record)
     host = sites.a.device()
     for lba in range(0, VOLUME_BYTES // 512, UNMAP_PIECE_BYTES // 512):
-        assert host.send(f"2a 00 {lba:08x} 00 0001 00", write=b"x" * 512).is_good
+        host.write(lba, b"x" * 512)
 
-    descriptor = bytes(8) + (VOLUME_BYTES // 512).to_bytes(4) + bytes(4)
-    assert host.send("42 00 0000000000 0018 00", write=bytes.fromhex("0016 0010 00000000") + descriptor).is_good
+    host.unmap(0, VOLUME_BYTES // 512)
     assert lengths == [UNMAP_PIECE_BYTES] * 8

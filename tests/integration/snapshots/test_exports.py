@@ -2,7 +2,6 @@
 
 import asyncio
 import itertools
-import struct
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -11,7 +10,7 @@ from unittest.mock import AsyncMock
 import aiohttp
 import pytest
 
-from pairvol.testing import Device
+from pairvol.testing import Device, VpdPage
 from scripts.harness.managed_sites import ManagedSites
 from storage_model.errors import UserError
 from storage_model.snapshot import SnapshotExport
@@ -26,14 +25,12 @@ from target.testing.harness.waiting import wait_until
 from tests.support.array_reload import reload_array
 from tests.support.client_tools import run_tool
 from tests.support.disk_user import GOOD, DiskUser
-from tests.support.fault_commands import TEST_UNIT_READY, read, read_letters, write
+from tests.support.fault_commands import read_letters
 from tests.support.management import local_cli, manage
 from tests.support.snapshot_array import FILE, NEW, OTHER, list_states, make_config, running, snapshot_and_overwrite
 
 APP = "iqn.2026-11.org.example:app"
 BACKUP = "iqn.2026-11.org.example:backup"
-BLOCK_ERASE = "48 02 0000000000 0000 00"
-CRYPTOGRAPHIC_ERASE = "48 03 0000000000 0000 00"
 NO_SUCH_LUN = "5/25/00"
 
 
@@ -53,7 +50,8 @@ class Site(ArrayProgram):
     def disk(self, host: str, lun: int) -> Device:
         url = f"iscsi://127.0.0.1:{self.port}/{self.iqn}/{lun}"
         device = self._devices.enter_context(Device(url, host, clear_unit_attention=False))
-        device.send(TEST_UNIT_READY)
+        device.block_size = 512  # a READ CAPACITY would get the errors that the tests expect
+        device.send("TEST UNIT READY")
         return device
 
     async def snapshot(self, verb: str, snapshot: str = "one", **arguments: object) -> JsonObject:
@@ -71,21 +69,12 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
     try:
         with devices:
             disk = array.disk(APP, 0)
-            assert write(disk, 0, b"aa").is_good
+            disk.write(0, b"a" * 1024)
             await array.snapshot("create")
-            assert write(disk, 0, b"bb").is_good
+            disk.write(0, b"b" * 1024)
             yield array
     finally:
         await array.stop()
-
-
-def list_luns(device: Device) -> list[int]:
-    data = device.send("a0 00 00 000000 00001000 00 00", read=4096).data
-    return [lun for (lun,) in struct.iter_unpack(">H6x", data[8 : 8 + int.from_bytes(data[:4])])]
-
-
-def read_identity(device: Device) -> bytes:
-    return device.send("12 01 83 00ff 00", read=255).data
 
 
 async def test_only_the_named_host_sees_the_export(site: Site) -> None:
@@ -93,33 +82,34 @@ async def test_only_the_named_host_sees_the_export(site: Site) -> None:
     backup = site.disk(BACKUP, 0)
     command = "snapshot", "export", "db", "one", "--host", BACKUP, "--read-only"
     status, _, error = await local_cli(site.state, *command)
-    assert (status, list_luns(backup)) == (2, [0]) and "a second disk with the UUIDs of its live db" in error
+    assert (status, backup.report_luns()) == (2, [0]) and "a second disk with the UUIDs of its live db" in error
     status, output, _ = await local_cli(site.state, *command, "--force")
     assert status == 0 and f"iscsi://127.0.0.1:{site.port}/{site.iqn}/1" in output and "also sees the live" in output
-    assert (read(app).sense, read(backup).sense) == (None, "6/3F/0E")
-    assert (list_luns(app), list_luns(backup)) == ([0], [0, 1])
-    assert read(site.disk(APP, 1)).sense == NO_SUCH_LUN
+    assert (app.send("READ(10)").sense, backup.send("READ(10)").sense) == (None, "6/3F/0E")
+    assert (app.report_luns(), backup.report_luns()) == ([0], [0, 1])
+    assert site.disk(APP, 1).send("READ(10)").sense == NO_SUCH_LUN
     export = site.disk(BACKUP, 1)
-    assert (read_letters(export, 0, 3), write(export).sense) == (b"aa\0", "7/27/00")
-    assert read_identity(export) != read_identity(app)
-    assert export.send("12 00 00 0024 00", read=36).data[16:32].strip() == b"SNAPSHOT"
+    assert (read_letters(export, 0, 3), export.send("WRITE(10)", write=b"x" * 512).sense) == (b"aa\0", "7/27/00")
+    assert export.vpd_page(VpdPage.DEVICE_IDENTIFICATION) != app.vpd_page(VpdPage.DEVICE_IDENTIFICATION)
+    assert export.inquiry().product == "SNAPSHOT"
 
     await manage(site.state, "host add", name=APP, volumes=["db"], chap=False, force=True)
     await manage(site.state, "host add", name=BACKUP, chap=False, force=True)
-    assert (list_luns(site.disk(APP, 0)), list_luns(site.disk(BACKUP, 1))[-1]) == ([0], 1)
+    assert (site.disk(APP, 0).report_luns(), site.disk(BACKUP, 1).report_luns()[-1]) == ([0], 1)
     assert (await site.snapshot("export", host="backup"))["luns"][0]["lun"] == 1
     export = site.disk(BACKUP, 1)
     await site.snapshot("unexport")
-    assert read(export).sense == NO_SUCH_LUN
+    assert export.send("READ(10)").sense == NO_SUCH_LUN
     await site.snapshot("delete", force=True)
 
 
 async def test_writable_export_survives_a_crash_and_is_discarded_by_the_unexport(site: Site) -> None:
     await site.snapshot("export", host=BACKUP, quota="64K")
     export = site.disk(BACKUP, 1)
-    identity = read_identity(export)
-    assert write(export, 1, b"w").is_good and write(export, 128, b"w").sense == "7/27/07"
-    assert export.send(CRYPTOGRAPHIC_ERASE).sense == export.send(BLOCK_ERASE).sense == "5/24/00"
+    identity = export.vpd_page(VpdPage.DEVICE_IDENTIFICATION)
+    export.write(1, b"w" * 512)
+    assert export.send("WRITE(10)", lba=128, write=b"w" * 512).sense == "7/27/07"
+    assert export.send("SANITIZE/CRYPTOGRAPHIC ERASE").sense == export.send("SANITIZE/BLOCK ERASE").sense == "5/24/00"
     await site.kill()
     (overlay,) = site.state.glob("db.vol.snapshots/*.overlay")
     assert b"w" * 32 not in overlay.read_bytes() and b"a" * 32 not in overlay.read_bytes()
@@ -127,7 +117,7 @@ async def test_writable_export_survives_a_crash_and_is_discarded_by_the_unexport
     with pytest.raises(UserError, match=r"backup loses the export .* 64.0 KiB of writes"):  # it is not logged in
         await site.snapshot("unexport")
     export = site.disk(BACKUP, 1)
-    assert (read_letters(export, 0, 2), read_identity(export)[:40]) == (b"aw", identity[:40])
+    assert (read_letters(export, 0, 2), export.vpd_page(VpdPage.DEVICE_IDENTIFICATION)[:40]) == (b"aw", identity[:40])
     assert read_letters(site.disk(APP, 0), 0, 2) == b"bb"
     async with aiohttp.ClientSession() as http, http.get(f"http://{site.http}/metrics") as response:
         assert 'pairvol_snapshot_used_bytes{kind="user",scope="db",snapshot="one"} 131072.0' in await response.text()
@@ -137,10 +127,10 @@ async def test_writable_export_survives_a_crash_and_is_discarded_by_the_unexport
     (disk,) = (await site.snapshot("export", host=BACKUP))["luns"]
     assert (disk["lun"], disk["quota_bytes"]) == (2, 1 << 30)  # the host still has the disk at LUN 1
     export = site.disk(BACKUP, 2)
-    assert read_letters(export, 0, 2) == b"aa" and read_identity(export)[:40] != identity[:40]
+    assert read_letters(export, 0, 2) == b"aa" and export.vpd_page(VpdPage.DEVICE_IDENTIFICATION)[:40] != identity[:40]
 
-    assert site.disk(APP, 0).send(BLOCK_ERASE).is_good
-    assert read(export).sense == NO_SUCH_LUN and not overlay.exists()
+    assert site.disk(APP, 0).send("SANITIZE/BLOCK ERASE").is_good
+    assert export.send("READ(10)").sense == NO_SUCH_LUN and not overlay.exists()
     assert await site.list_findings() == ["snapshot_invalid"]
 
 
@@ -151,7 +141,7 @@ async def test_damaged_snapshot_ends_its_export(site: Site) -> None:
     with side_file.open("r+b") as file:
         file.seek(2 << 16)
         file.write(b"damage")
-    assert (read(export).sense, read(export, 2000).sense) == ("3/11/00", NO_SUCH_LUN)
+    assert (export.send("READ(10)").sense, export.send("READ(10)", lba=2000).sense) == ("3/11/00", NO_SUCH_LUN)
     assert read_letters(site.disk(APP, 0)) == b"b"
     with pytest.raises(UserError, match="is invalid"):
         await site.snapshot("export", host=BACKUP)
@@ -178,7 +168,7 @@ async def test_removal_of_a_host_ends_its_export(site: Site) -> None:
         await manage(site.state, "host remove", name=BACKUP)
     await manage(site.state, "host remove", name=BACKUP, force=True)
     await manage(site.state, "host add", name=BACKUP, chap=False, force=True)
-    assert list_luns(site.disk(BACKUP, 0)) == [] and not list(site.state.glob("db.vol.snapshots/*.overlay"))
+    assert site.disk(BACKUP, 0).report_luns() == [] and not list(site.state.glob("db.vol.snapshots/*.overlay"))
 
 
 async def test_bad_request_gets_one_line_with_the_fix(site: Site) -> None:

@@ -26,7 +26,6 @@ from storage_model.protocol.pair_status import HostService, StatusFlag
 from target.api.site_facts import SiteFacts
 from target.cli.main import main as cli
 
-READ_10 = "28 00 00000000 00 0001 00"
 at_each_site = pytest.mark.parametrize("name", ["a", "b"])
 
 
@@ -61,7 +60,7 @@ def test_new_pair_is_protected_and_serves_one_volume_on_both_paths(pair: ActiveA
 
 def test_host_from_host_add_logs_in_without_a_shim(pair: ActiveActivePair) -> None:
     host = pair.b.host()
-    assert host.url == pair.b.url and host.send(READ_10, read=512).is_good
+    assert host.url == pair.b.url and host.send("READ(10)").is_good
     with pytest.raises(SessionError, match="authentication failure"):
         pair.a.device(host=host.initiator_name)
 
@@ -239,10 +238,10 @@ def test_kills_and_restarts_leak_no_descriptors_or_threads(tmp_path: Path) -> No
         for site in (pair.a, pair.b):
             disk_at(site).write10(0, 1, block(0))
         fault = pair.a.hold(on="read")
-        commands = [pair.a.device().submit(READ_10, read=512)]
+        commands = [pair.a.device().submit("READ(10)")]
         fault.wait()
         pair.link.cut(silent=True)
-        commands.append(pair.b.device().submit(READ_10, read=512))  # waits for the peer
+        commands.append(pair.b.device().submit("READ(10)"))  # waits for the peer
         pair.wait_until(lambda: pair.b.commands[-1].name == "READ(10)")
         pair.b.restart()
         pair.a.kill()

@@ -4,14 +4,13 @@ from typing import Any
 
 import pytest
 
-from pairvol.testing import ArrayFactory, ArrayPairFactory, TaskFunction, TaskFunctionResponse, UserError
-from tests.support.fault_commands import read, read_cdb
+from pairvol.testing import ArrayFactory, ArrayPairFactory, TaskFunction, TaskFunctionResponse, UserError, VpdPage
 
 
 def test_port_object_is_accepted_instead_of_its_number(iscsi_array_factory: ArrayFactory) -> None:
     array = iscsi_array_factory(ports=2)
     array.fail(port=array.port(2))
-    assert [read(array.device(port=port)).sense for port in array.ports] == [None, "3/11/00"]
+    assert [array.device(port=port).send("READ(10)").sense for port in array.ports] == [None, "3/11/00"]
     with pytest.raises(UserError, match="belongs to another array"):
         array.fail(port=iscsi_array_factory().port(1))
 
@@ -24,7 +23,7 @@ def test_alua_state_of_an_array_is_that_of_its_first_port(iscsi_array_factory: A
 
 def test_replies_show_the_residual_and_the_response_name(iscsi_array_factory: ArrayFactory) -> None:
     disk = iscsi_array_factory().device()
-    assert repr(disk.send(read_cdb(0))) == "<Reply GOOD, 0 bytes, residual -512>"
+    assert repr(disk.send("READ(10)", blocks=1, read=0)) == "<Reply GOOD, 0 bytes, residual -512>"
     assert disk.task_management(TaskFunction.LOGICAL_UNIT_RESET) is TaskFunctionResponse.COMPLETE
 
 
@@ -34,7 +33,7 @@ def test_argument_of_the_wrong_type_is_rejected_with_the_fix(iscsi_array_factory
         (lambda: array.fail(lba=range(10, 20)), "blocks=COUNT"),
         (lambda: array.fail(lba=(10, 20)), "blocks=COUNT"),
         (lambda: array.port(1).redirect(2), r"array\.port\(2\)"),
-        (lambda: array.device().send(read_cdb(0), write="x"), "as bytes"),
+        (lambda: array.device().send("WRITE(10)", write="x"), "as bytes"),
         (lambda: array.device().task_management("LUN RESET"), "LOGICAL_UNIT_RESET"),
     ):
         with pytest.raises(UserError, match=fix):
@@ -44,7 +43,7 @@ def test_argument_of_the_wrong_type_is_rejected_with_the_fix(iscsi_array_factory
 def test_page_code_can_be_written_as_in_the_standards(iscsi_array_factory: ArrayFactory) -> None:
     array = iscsi_array_factory()
     array.reply("INQUIRY", page="83h", data=b"id")
-    assert array.device().send("12 01 83 0002 00", read=2).data == b"id"
+    assert array.device().send("INQUIRY", page_code=VpdPage.DEVICE_IDENTIFICATION, read=2).data == b"id"
 
 
 @pytest.mark.parametrize(

@@ -6,9 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from pairvol.testing import ArrayFactory, IscsiArray, SessionLost, UserError
-from tests.support.fault_commands import read, read_letters, write
-
-BLOCK_ERASE = "48 02 0000000000 0000 00"
+from tests.support.fault_commands import make_blocks, read_letters
 
 
 @pytest.mark.parametrize("record", [True, False])
@@ -20,24 +18,24 @@ def test_restore_returns_all_volumes_to_any_snapshot(
     disks = [array.device(0), array.device(1)]
     snapshots = {}
     for letters in (b"aa", b"bb", b"cc"):
-        assert all(write(disk, 127, letters).is_good for disk in disks)
+        assert all(disk.send("WRITE(10)", lba=127, write=make_blocks(letters)).is_good for disk in disks)
         snapshots[letters] = array.snapshot()
     for letters in (b"aa", b"cc", b"bb"):
         array.restore(snapshots[letters])
         assert [read_letters(array.device(lun), 127, 2) for lun in (0, 1)] == [letters, letters]
     with pytest.raises(SessionLost):
-        read(disks[0])
+        disks[0].send("READ(10)")
     assert [path.name for path in tmp_path.glob("*.snapshots")] == []
 
 
 def test_snapshot_has_unflushed_writes_and_a_power_cut_does_not_undo_the_restore(iscsi_array: IscsiArray) -> None:
-    write(iscsi_array.device(), 0, b"a")
+    iscsi_array.device().write(0, b"a" * 512)
     snapshot = iscsi_array.snapshot()
     iscsi_array.power_cut()
     iscsi_array.restart()
     disk = iscsi_array.device()
     assert read_letters(disk) == b"\0"
-    write(disk, 0, b"b")
+    disk.write(0, b"b" * 512)
     iscsi_array.restore(snapshot)
     iscsi_array.power_cut()
     iscsi_array.restart()
@@ -51,11 +49,11 @@ def test_unusable_snapshot_is_rejected_without_a_restart(iscsi_array_factory: Ar
     deleted = array.snapshot()
     erased = array.snapshot()
     deleted.delete()
-    assert disk.send(BLOCK_ERASE).is_good
+    assert disk.send("SANITIZE/BLOCK ERASE").is_good
     for snapshot, message in ((deleted, "was deleted"), (erased, "is invalid"), (other.snapshot(), "same array")):
         with pytest.raises(UserError, match=message):
             array.restore(snapshot)
-    assert read(disk).is_good
+    assert disk.send("READ(10)").is_good
 
 
 def test_restore_during_a_format_is_rejected(iscsi_array: IscsiArray, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 
 from pairvol.testing import ActiveActivePair, ArrayFactory, IscsiArray, UserError
-from tests.support.fault_commands import RESERVE_6, read, write
 
 BLOCK = b"d" * 512
 
@@ -15,7 +14,8 @@ def test_direct_write_survives_a_power_cut_that_host_writes_do_not(iscsi_array: 
     volume = iscsi_array.add_volume(settings)
     disk = iscsi_array.device(volume.lun)
     before = volume.read(1)
-    assert write(disk, 0).is_good and write(disk, 1).is_good
+    disk.write(0, b"x" * 512)
+    disk.write(1, b"x" * 512)
     volume.write(0, BLOCK)
     iscsi_array.power_cut()
     assert volume.read(0, 2) == BLOCK + before
@@ -28,8 +28,8 @@ def test_added_volume_keeps_the_earlier_changes(iscsi_array_factory: ArrayFactor
     array.port(2).redirect(array.port(3))
     array.port(3).alua = "standby"
     added = array.add_volume("1M")
-    assert array.urls == (url, added.url) and read(array.device(), 4095).is_good
-    assert read(array.device(1, port=2)).sense == "2/04/0B"
+    assert array.urls == (url, added.url) and array.device().send("READ(10)", lba=4095).is_good
+    assert array.device(1, port=2).send("READ(10)").sense == "2/04/0B"
 
 
 @pytest.mark.parametrize("settings", ["big", "1M,name=volume0", "1M,file=/dev/null/disk"])
@@ -53,7 +53,8 @@ def test_invalid_range_is_rejected(iscsi_array_factory: ArrayFactory) -> None:
 def test_site_reads_its_replica_and_keeps_an_added_volume(active_active_pair: ActiveActivePair) -> None:
     site = active_active_pair.b
     disk = active_active_pair.a.device()
-    assert write(disk).is_good and site.volume().read() == read(disk).data
+    disk.write(0, b"x" * 512)
+    assert site.volume().read() == disk.read(0)
     with pytest.raises(UserError, match="through an initiator"):
         site.volume().write(0, BLOCK)
     (local := site.add_volume("1M")).write(0, BLOCK)
@@ -75,21 +76,21 @@ def test_reused_lun_has_nothing_of_the_removed_volume(
         wwids.add(array.volume(1).wwid)
         array.resize("2M", lun=1)
         array.volume(1).write(0, BLOCK)
-        assert array.device(1, "other").send(RESERVE_6).is_good
+        assert array.device(1, "other").send("RESERVE(6)").is_good
         assert array.fail(on="read", lun=1).hits == 0
         array.port(1).set_alua("standby", lun=1)
         array.remove_volume(1)
         assert array.urls == (array.url,)
         assert array.add_volume("1M").lun == 1
-        assert [read(disk).sense, read(disk, 2048).sense] == ["6/29/00", "5/21/00"]
-        assert read(disk).data == bytes(512)
+        assert [disk.send("READ(10)").sense, disk.send("READ(10)", lba=2048).sense] == ["6/29/00", "5/21/00"]
+        assert disk.read(0) == bytes(512)
     assert len(wwids) == 3
 
 
 def test_failed_addition_keeps_the_record_of_the_hosts_at_its_lun(iscsi_array: IscsiArray, tmp_path: Path) -> None:
     iscsi_array.add_volume("1M", lun=5)
     disk = iscsi_array.device(5)
-    assert write(disk).is_good
+    disk.write(0, b"x" * 512)
     iscsi_array.remove_volume(5)
     with pytest.raises(UserError, match="missing"):
         iscsi_array.add_volume(f"file={tmp_path}/missing", lun=5)
@@ -117,22 +118,22 @@ def test_port_lists_a_volume_that_is_added_later(iscsi_array: IscsiArray) -> Non
 
 def test_file_returns_at_another_lun_with_its_wwid_and_data(iscsi_array: IscsiArray, tmp_path: Path) -> None:
     wwid = iscsi_array.add_volume(f"1M,file={tmp_path}/disk", lun=300).wwid
-    assert write(iscsi_array.device(300), letters=b"d").is_good
+    iscsi_array.device(300).write(0, b"d" * 512)
     iscsi_array.remove_volume(300)
     volume = iscsi_array.add_volume(f"file={tmp_path}/disk")
     assert (volume.lun, volume.wwid, volume.read()) == (1, wwid, BLOCK)
 
 
 def test_last_volume_is_removed_during_a_power_cut_and_replaced(iscsi_array: IscsiArray) -> None:
-    assert write(iscsi_array.device()).is_good
+    iscsi_array.device().write(0, b"x" * 512)
     iscsi_array.snapshot()
     iscsi_array.power_cut()
     iscsi_array.remove_volume(0)
     iscsi_array.restart()
     disk = iscsi_array.device()
-    assert read(disk).sense == "5/25/00"
+    assert disk.send("READ(10)").sense == "5/25/00"
     iscsi_array.add_volume("1M")
-    assert [read(disk).sense, read(disk).data] == ["6/29/00", bytes(512)]
+    assert [disk.send("READ(10)").sense, disk.read(0)] == ["6/29/00", bytes(512)]
 
 
 def test_snapshot_of_a_removed_file_is_not_restored(iscsi_array_factory: ArrayFactory, tmp_path: Path) -> None:
@@ -141,7 +142,7 @@ def test_snapshot_of_a_removed_file_is_not_restored(iscsi_array_factory: ArrayFa
     array.remove_volume(1)
     with pytest.raises(UserError, match="was removed"):
         array.restore(snapshot)
-    assert read(array.device()).is_good
+    assert array.device().send("READ(10)").is_good
 
 
 def test_snapshot_restores_the_memory_volumes_that_remain(iscsi_array_factory: ArrayFactory) -> None:
@@ -169,8 +170,8 @@ def test_site_changes_only_its_local_luns(active_active_pair: ActiveActivePair) 
     with pytest.raises(UserError, match="shared with another array"):
         site.ports[0].set_alua("standby", lun=0)
     site.add_volume("1M", lun=5)
-    assert write(site.device(5)).is_good
+    site.device(5).write(0, b"x" * 512)
     site.remove_volume(5)
     site.add_volume("1M", lun=5)
     site.restart()
-    assert read(site.device(5)).data == bytes(512)
+    assert site.device(5).read(0) == bytes(512)

@@ -26,7 +26,6 @@ from target.testing.harness.processes import ChildProcess, free_port
 
 pytestmark = pytest.mark.slow
 
-RESERVE = "16 00 00 00 00 00"
 PairFactory = Callable[..., ArrayPair]
 
 
@@ -45,7 +44,7 @@ def test_trace_has_each_step_of_a_reserve_and_no_setup(
     assert not list_lines()
 
     winner, loser = pair.b.host(), pair.a.host()
-    assert winner.send(RESERVE).is_good and not loser.send(RESERVE).is_good
+    assert winner.send("RESERVE(6)").is_good and not loser.send("RESERVE(6)").is_good
     loser.reset()
 
     lines = iter(list_lines())
@@ -68,9 +67,9 @@ def test_capture_has_both_sites_and_survives_a_restart(
     capture = tmp_path / "sites.pcapng"
     pair = array_pair_factory(trace=capture)
     for site in pair.a, pair.b:
-        site.device().send(RESERVE)
+        site.device().send("RESERVE(6)")
     pair.a.restart()
-    pair.a.device().send(RESERVE)
+    pair.a.device().send("RESERVE(6)")
     pair.close()
 
     fields = "-Y", "iscsi.opcode == 1 and scsi_sbc.opcode == 0x16", "-T", "fields", "-e", "frame.interface_name"
@@ -83,7 +82,7 @@ def test_shims_listen_at_the_portals_and_each_site_has_its_web_ui(array_pair_fac
     pair = array_pair_factory(portal=portals, http=web_addresses)
     assert [url.split("/")[2] for url in pair.shim_urls] == portals
     with Device(pair.shim_urls[1]) as host:
-        assert host.send(RESERVE).is_good
+        assert host.send("RESERVE(6)").is_good
 
     pair.a.restart()
     for address in web_addresses:
@@ -124,7 +123,7 @@ async def test_mosquitto_gets_the_events_of_both_arrays_and_both_shims(
             cleanup.enter_context(Device(url, f"iqn.2026-11.org.example:{number}"))
             for number, url in enumerate(pair.shim_urls)
         ]
-        assert [host.send(RESERVE).is_good for host in hosts] == [True, False]
+        assert [host.send("RESERVE(6)").is_good for host in hosts] == [True, False]
 
         expected = {"pairvol/shim/site-a/event": '"won"', "pairvol/shim/site-b/event": '"refused"'}
         for site in pair.a, pair.b:

@@ -15,7 +15,7 @@ from storage_model.options.secret import Secret
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.simulation.event_loop import Process
 from tests.simulation.management.world import World
-from tests.support.fault_commands import write_cdb
+from tests.support.cdbs import write_cdb
 from tests.support.hand_written_sites import BLOCK
 
 TEST_UNIT_READY = bytes(6)

@@ -83,7 +83,7 @@ async def test_ipxe_boots(
 ) -> None:
     """iPXE gets a ping, and boots a sector that writes to the disk"""
     with start_array(chap=chap) as array:
-        array.device().send("2A 00 00000000 00 0001 00", write=BOOT_SECTOR)
+        array.device().send("WRITE(10)", write=BOOT_SECTOR)
         credentials = f"set username {chap[0]}\nset password {chap[1]}\n" if chap else ""
         script = tmp_path / "script"
         port = array.address.split(":")[1]
@@ -95,7 +95,7 @@ async def test_ipxe_boots(
             status=3, seconds=90,
         )  # fmt: skip
         await asyncio.gather(boot, ping_after_login(array))
-        assert array.device().send("28 00 00000001 00 0001 00", read=512).data == BOOT_SECTOR
+        assert array.device().send("READ(10)", lba=1).data == BOOT_SECTOR
         assert summarize(array) == {"exp-stat-sn ExpStatSN", "ping-unanswered TTT"}
 
 
