@@ -13,11 +13,13 @@ from functools import partial
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.named_commands import build_command
 from scripts.benchmark.figures import Figure, Figures
 from scripts.benchmark.measured_sites import ACTIVE_ACTIVE, DATA_LUN, HOST, TIMEOUT_SECONDS, MeasuredSites, Setup
 from scripts.benchmark.programs import seconds_of
 from scripts.benchmark.rows import MIB
 from scripts.harness.managed_sites import ManagedSite
+from storage_model.standards.scsi_pages import VpdPage
 from storage_model.standards.scsi_task import ScsiStatus
 from target.api.health_report import Level
 from target.api.protocol import JsonObject
@@ -38,7 +40,7 @@ _ARGUMENTS: Mapping[str, JsonObject] = {
     "pair wait": {"name": "v0", "state": "protected"},
     "pair usage": {"pairs": ["v0"]},
 }
-_IDENTIFY = bytes.fromhex("12 01 83 00 ff 00")  # INQUIRY for the WWID, as in a scan
+_IDENTIFY = build_command("INQUIRY", page_code=VpdPage.DEVICE_IDENTIFICATION, read=255)  # for the WWID, as in a scan
 _STANDBY = f"{HOST}-standby"
 
 
@@ -59,7 +61,7 @@ class _Writer:
             if path not in self._sessions or self._sessions[path].ended.done():
                 with suppress(SessionError):
                     self._sessions[path] = await path.connect(self._name, b"\x80" + self._lun.to_bytes(5))
-                    await self._sessions[path].execute(self._lun, _IDENTIFY, b"", 255, TIMEOUT_SECONDS)
+                    await self._sessions[path].execute(self._lun, *_IDENTIFY, TIMEOUT_SECONDS)
 
     async def write_forever(self) -> None:
         while True:

@@ -25,8 +25,8 @@ from target.backup.data_path.transport import VaultClient
 from target.backup.model.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
 from target.testing.harness.waiting import wait_until
 from tests.support.backups import SECONDS, SIZE_BYTES, SitesWithVault, find_volume, running_installation, using
+from tests.support.cdbs import write_cdb
 from tests.support.fake_disk import FakeDisk
-from tests.support.hand_written_sites import write_cdb
 from tests.support.vault_bench import as_image
 
 KILLS = int(os.environ.get("BACKUP_KILLS", "2"))

@@ -3,7 +3,9 @@
 from functools import partial
 from itertools import product
 
+from initiator_shim.named_commands import build_command
 from scripts.harness.managed_sites import ManagedSite
+from storage_model.standards.scsi_pages import VpdPage
 from target.api.health_report import Level
 from target.testing.harness.waiting import WaitTimeout, wait_until
 from tests.drills.installation import GROUP, Copy, Point, Shop
@@ -76,7 +78,7 @@ async def check_overlooked_host(shop: Shop) -> None:
     for site in shop.running_sites:
         for volume in shop.volumes:
             await host.find_path(site, volume.lun)
-            await host.send(site, volume.lun, bytes.fromhex("12 01 80 00fc 00"), length=252)
+            await host.send(site, volume.lun, *build_command("INQUIRY", page_code=VpdPage.UNIT_SERIAL_NUMBER, read=252))
             if await host.write(site, volume.lun, range(1), "stale cache") == GOOD:
                 raise Violation(Property.NO_LOSS, f"an overlooked host has written to {volume.name} at {site.site}")
 

@@ -23,6 +23,7 @@ from tests.matrix.disks import fill_file_system, mount_small_disk
 from tests.matrix.hosts import GOOD, REGION_BYTES, REGIONS, ZEROS
 from tests.matrix.installation import Kind, Property
 from tests.simulation.management.state_disk import Image, read_image
+from tests.support.cdbs import SYNCHRONIZE_CACHE
 
 _ONE_SITE_AND_ACTIVE_ACTIVE = (Kind.LOCAL, Kind.ACTIVE_ACTIVE)
 _OTHER_ADDRESS = "127.0.0.22"
@@ -100,7 +101,7 @@ class DiscardBeforePowerFailure(ZerosBeforePowerFailure):
     kinds = _ONE_SITE_AND_ACTIVE_ACTIVE
 
     async def erase(self) -> None:
-        synchronize_cache = bytes.fromhex("35") + bytes(9)
+        synchronize_cache = SYNCHRONIZE_CACHE
         for volume in self.shop.volumes:
             await self.shop.must_write(volume, range(REGIONS), is_unmap=True)
             outcome, _ = await volume.host.send(self.shop.berlin, volume.lun, synchronize_cache)

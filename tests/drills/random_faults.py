@@ -39,9 +39,9 @@ from tests.matrix.installation import INTERVAL_SECONDS, Kind, Property, Violatio
 from tests.simulation.event_loop import Process
 from tests.simulation.management.cell import CellFailed, Lab
 from tests.simulation.management.world import MACHINES, START_SECONDS, VAULT, Backup, World
-from tests.support.cdbs import write_cdb
+from tests.support.cdbs import read_cdb, write_cdb
 from tests.support.fake_disk import FakeDisk
-from tests.support.hand_written_sites import BLOCK, read_cdb
+from tests.support.hand_written_sites import BLOCK
 from tests.support.vault_bench import as_image
 
 _KINDS = Kind.ACTIVE_ACTIVE, Kind.REPLICATED

@@ -9,6 +9,8 @@ from collections import Counter
 from initiator_shim.initiator.session_errors import CommandTimeout, SessionError, SessionLost
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
+from storage_model.standards.scsi_sense import SenseKey
+from storage_model.standards.scsi_task import ScsiStatus
 from tests.fuzz.findings import Finding
 from tests.fuzz.live_array import CANARY, CANARY_LUN, LiveArray
 
@@ -17,11 +19,6 @@ BLOCKS = 64
 ANSWER_SECONDS = 10.0
 _PAUSE = 0.1
 _NEW_LOGIN_PROBABILITY = 0.02
-_GOOD = 0
-_CHECK_CONDITION = 2
-_RESERVATION_CONFLICT = 0x18
-_UNIT_ATTENTION = 6
-_NOT_READY = 2
 _TRIES = 50
 _ACTIVE_GROUPS = bytes(4) + b"\0\0\0\1" + b"\0\0\0\2"
 
@@ -100,13 +97,13 @@ class Canary:
         outcome = ScsiOutcome(0)
         for _ in range(_TRIES):
             outcome = await self._timed(cdb, data_out, data_in_length)
-            if outcome.status == _GOOD:
+            if outcome.status == ScsiStatus.GOOD:
                 return outcome
             key = outcome.sense[2] & 0x0F if len(outcome.sense) > 2 else -1
-            if outcome.status != _CHECK_CONDITION or key not in (_UNIT_ATTENTION, _NOT_READY):
+            if outcome.status != ScsiStatus.CHECK_CONDITION or key not in (SenseKey.UNIT_ATTENTION, SenseKey.NOT_READY):
                 break
             self.counts[f"sense key {key:X}h"] += 1
-            if key == _NOT_READY:
+            if key == SenseKey.NOT_READY:
                 set_groups = b"\xa4\x0a" + bytes(4) + len(_ACTIVE_GROUPS).to_bytes(4, "big") + bytes(2)
                 await self._timed(set_groups, _ACTIVE_GROUPS, 0)
         raise Finding(f"the canary's CDB {cdb.hex(' ')}: status {outcome.status:02X}h, sense {outcome.sense.hex(' ')}")

@@ -8,9 +8,15 @@ from initiator_shim.initiator.command_executor import execute_with_ua_retry, par
 from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.named_commands import build_command
 from scripts.harness.managed_sites import ManagedSite
+from storage_model.reservations.persistent import ReservationType
+from storage_model.standards.scsi_cdb import PrOutAction
+from storage_model.standards.scsi_pages import VpdPage
+from storage_model.standards.scsi_persistent_reservation import BasicParameters
 from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
+from tests.support.cdbs import READ_CAPACITY_10, TEST_UNIT_READY, pr_out_cdb, read_cdb, write_cdb
 
 REGION_BYTES = 64 << 10
 REGIONS = 64
@@ -126,43 +132,40 @@ class Host:
         """Return True if the host sees ``lun``, but is attached to an earlier disk there."""
         if lun not in await self.list_luns(site):
             return False
-        return (await self.send(site, lun, bytes(6)))[0] == _NOT_SUPPORTED
+        return (await self.send(site, lun, TEST_UNIT_READY))[0] == _NOT_SUPPORTED
 
     async def find_path(self, site: ManagedSite, lun: int) -> Path | None:
         """Rescan the site, and return the path to ``lun``, or None if the host does not see it."""
         if lun not in await self.list_luns(site):
             return None
-        outcome, page = await self.send(site, lun, bytes.fromhex("12 01 83 0100 00"), length=256)
+        outcome, page = await self.send(
+            site, lun, *build_command("INQUIRY", page_code=VpdPage.DEVICE_IDENTIFICATION, read=256)
+        )
         if outcome != GOOD:
             return None
-        _, capacity = await self.send(site, lun, bytes.fromhex("25") + bytes(9), length=8)
+        _, capacity = await self.send(site, lun, READ_CAPACITY_10, length=8)
         size_bytes = (int.from_bytes(capacity[:4]) + 1) * int.from_bytes(capacity[4:])
         outcome = await self.write(site, lun, range(0), ZEROS)
         return Path(page[8 : 8 + page[7]].hex(), size_bytes, outcome in (GOOD, CONFLICT))
 
     async def read(self, site: ManagedSite, lun: int) -> list[str] | None:
         """Return the labels of the first REGIONS regions, or None if the read fails."""
-        outcome, data = await self.send(site, lun, self._encode_cdb(0x28, range(REGIONS)), length=VOLUME_BYTES)
+        outcome, data = await self.send(site, lun, read_cdb(0, REGIONS * self._blocks_per_region), length=VOLUME_BYTES)
         return decode_regions(data) if outcome == GOOD else None
 
     async def write(self, site: ManagedSite, lun: int, regions: range, label: str, *, fua: bool = True) -> str:
         """Write, or unmap if the label is ZEROS, and return the outcome."""
+        lba = regions.start * self._blocks_per_region
+        blocks = len(regions) * self._blocks_per_region
         if label == ZEROS and regions:
-            first = regions.start * self._blocks_per_region
-            count = len(regions) * self._blocks_per_region
-            descriptor = bytes.fromhex("0016 0010 00000000") + first.to_bytes(8) + count.to_bytes(4) + bytes(4)
-            return (await self.send(site, lun, bytes.fromhex("42 00 00000000 00 0018 00"), descriptor))[0]
-        cdb = self._encode_cdb(0x2A, regions, 0x08 if fua else 0)
+            unmap = build_command("UNMAP", lba=lba, blocks=blocks)
+            return (await self.send(site, lun, unmap.cdb, unmap.data_out))[0]
+        cdb = write_cdb(lba, blocks, fua=fua)
         return (await self.send(site, lun, cdb, encode_region(label) * len(regions)))[0]
 
     async def reserve(self, site: ManagedSite, lun: int) -> str:
         """Register with APTPL, take a Write Exclusive, Registrants Only reservation, and return the outcome."""
-        key = (7).to_bytes(8)
-        cdb = "5f {:02x} 05 0000 00000018 00"
-        await self.send(site, lun, bytes.fromhex(cdb.format(6)), bytes(8) + key + bytes.fromhex("00000000 01000000"))
-        return (await self.send(site, lun, bytes.fromhex(cdb.format(1)), key + bytes(16)))[0]
-
-    def _encode_cdb(self, operation_code: int, regions: range, flags: int = 0) -> bytes:
-        first = regions.start * self._blocks_per_region
-        count = len(regions) * self._blocks_per_region
-        return bytes((operation_code, flags)) + first.to_bytes(4) + bytes(1) + count.to_bytes(2) + bytes(1)
+        pr_type = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
+        register = pr_out_cdb(PrOutAction.REGISTER_AND_IGNORE_EXISTING_KEY, pr_type)
+        await self.send(site, lun, register, BasicParameters(0, 7, aptpl=True).encode())
+        return (await self.send(site, lun, pr_out_cdb(PrOutAction.RESERVE, pr_type), BasicParameters(7, 0).encode()))[0]

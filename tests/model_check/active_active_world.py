@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from initiator_shim.named_commands import build_command
 from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_sense import SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
@@ -25,6 +26,7 @@ from tests.model_check.scope import BUDGET_INDEX
 from tests.model_check.state import Host, Messages, State
 from tests.model_check.wording import decoded
 from tests.model_check.world import FIN, HELLO, OPERATOR, Event, InvariantViolated, World
+from tests.support.cdbs import read_cdb, write_cdb
 from tests.support.witness_stores import FORGED
 
 Names = tuple[tuple[str, str], ...]
@@ -70,6 +72,10 @@ class ActiveActiveState(NamedTuple):
     unaware: int = -1
     """The site of a winner that has not polled the witness since that lost its registers, or -1."""
 
+
+_READ_CDB = read_cdb(0)
+_WRITE_CDB = write_cdb(0)
+_COMPARE_CDB = build_command("COMPARE AND WRITE", blocks=1).cdb
 
 _IN_TURN = frozenset("deliver rest saved command answer timer arrive hear unheard heartbeat look exit".split())
 _FAULTS = frozenset("bad_saves cuts crashes restores darks pauses blinds forgets rewinds forgeries".split())
@@ -427,17 +433,17 @@ class ActiveActiveWorld(World):
         return self._host(state, number, does="", heard="GOOD" if is_good else "CONFLICT")
 
     def _read(self, state: State, number: int) -> State:
-        cdb = bytes([0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0])
-        return self._begins(state, number, "reads", Command(READ, 0, cdb))
+        return self._begins(state, number, "reads", Command(READ, 0, _READ_CDB))
 
     def _write(self, state: State, number: int) -> State:
-        cdb = bytes([0x2A, 0, 0, 0, 0, 0, 0, 0, 1, 0])
-        return self._begins(state, number, "writes", Command(WRITE, 0, cdb, bytes([state.written + 1]) * BLOCK))
+        return self._begins(state, number, "writes", Command(WRITE, 0, _WRITE_CDB, bytes([state.written + 1]) * BLOCK))
 
     def _compare(self, state: State, number: int) -> State:
-        cdb = bytes([0x89, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0])
         return self._begins(
-            state, number, "compares", Command(COMPARE, 0, cdb, bytes(BLOCK) + bytes([state.written + 1]) * BLOCK)
+            state,
+            number,
+            "compares",
+            Command(COMPARE, 0, _COMPARE_CDB, bytes(BLOCK) + bytes([state.written + 1]) * BLOCK),
         )
 
     def _detour(self, state: State, number: int) -> State:

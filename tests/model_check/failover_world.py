@@ -10,7 +10,8 @@ from typing import Any
 from storage_model.pair.record import PairEpoch
 from storage_model.pair.states import PairState
 from storage_model.pair.tiebreak import is_p_vol_arbiter
-from storage_model.standards.scsi_cdb import OperationCode, PrOutAction
+from storage_model.reservations.persistent import ReservationType
+from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.model_check.array_machine import LUN, SERIALS, Command, DiskImage, Output, View, is_host
 from tests.model_check.automaton import Automaton
@@ -22,12 +23,12 @@ from tests.model_check.scope import BUDGET_INDEX
 from tests.model_check.state import State
 from tests.model_check.wording import describe_epoch
 from tests.model_check.world import FIN, OPERATOR, Event, InvariantViolated, World
+from tests.support.cdbs import pr_out_cdb
 
 _RIVAL = 1
 """The host that preempts. In scopes with persistent reservations, all other hosts are paths of the owner's node."""
 _OWNER_KEY = 1
 _RIVAL_KEY = 2
-_WRITE_EXCLUSIVE_REGISTRANTS_ONLY = 5
 _OF_OPERATORS = "operate", "configure"
 
 
@@ -136,8 +137,7 @@ class FailoverWorld(OperatedWorld):
 
     def _pr_out(self, state: State, number: int, action: PrOutAction, key: int, action_key: int) -> State:
         data = key.to_bytes(8) + action_key.to_bytes(8) + bytes(8)
-        head = bytes([OperationCode.PERSISTENT_RESERVE_OUT, action, _WRITE_EXCLUSIVE_REGISTRANTS_ONLY])
-        cdb = head + len(data).to_bytes(6) + bytes(1)
+        cdb = pr_out_cdb(action, ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY)
         return self._asks(state, number, "writes", Command(f"PR {action.name}", 0, cdb, data))
 
     def _asks(self, state: State, number: int, kind: str, command: Command) -> State:

@@ -15,6 +15,7 @@ from tests.model_check.scope import SCOPES, Budget, Scope
 from tests.model_check.search import Limits, Outcome, Violation
 from tests.model_check.stepped_loop import SteppedLoop
 from tests.model_check.workers import run_search
+from tests.support.cdbs import RESERVE_6
 
 SMALL = (
     Scope("race", "", (0, 1), Budget(reserves=2, timeouts=1)),
@@ -154,7 +155,7 @@ def test_crash_discards_volatile_reservation() -> None:
     scope = SCOPES["start"]
     array: Automaton[DiskImage, Output, View] = Automaton(lambda image: ArrayMachine(0, image, (0,), FenceLevel.DATA))
     state = array.start(scope.image(0))
-    state, _ = array.step(state, ("command", 0, Command("RESERVE", 0, bytes([0x16, 0, 0, 0, 0, 0]))))
+    state, _ = array.step(state, ("command", 0, Command("RESERVE", 0, RESERVE_6)))
     assert array.views[state].holder is not None
     assert array.start(array.views[state].image) == array.start(scope.image(0)) != state
 

@@ -27,6 +27,7 @@ from tests.model_check.automaton import Automaton
 from tests.model_check.host_machine import Dropped, HostMachine, HostOutput, HostView, ReserveResult
 from tests.model_check.scope import BUDGET_INDEX, Scope
 from tests.model_check.state import Host, State
+from tests.support.cdbs import RELEASE_6, RESERVE_6, write_cdb
 
 HELLO = b"HELLO"
 FIN = b"FIN"
@@ -38,8 +39,9 @@ EARLY_TURNS = 4
 _INPUTS = frozenset({"deliver", "saved", "command", "reserve", "release", "write", "reset", "time_out", "operate"})
 
 Event = tuple[Any, ...]
-_RESERVE = Command("RESERVE", 0, bytes([0x16, 0, 0, 0, 0, 0]))
-_RELEASE = Command("RELEASE", 0, bytes([0x17, 0, 0, 0, 0, 0]))
+_RESERVE = Command("RESERVE", 0, RESERVE_6)
+_RELEASE = Command("RELEASE", 0, RELEASE_6)
+_WRITE_CDB = write_cdb(0)
 _OPERATIONS = {
     "split": ("splits", PairControlOut(PairOut.SPLIT)),
     "resync": ("resyncs", PairControlOut(PairOut.RESYNC)),
@@ -331,8 +333,7 @@ class World:
         earlier = tuple(other for other in state.possible if other not in in_flight)
         state = self._host(state, number, writing=value, earlier=earlier)
         state = state._replace(written=value, possible=(*state.possible, value))
-        cdb = bytes([0x2A, 0, 0, 0, 0, 0, 0, 0, 1, 0])
-        return self._asks(state, number, "writes", Command("WRITE", 0, cdb, bytes([value]) * BLOCK))
+        return self._asks(state, number, "writes", Command("WRITE", 0, _WRITE_CDB, bytes([value]) * BLOCK))
 
     def _reset(self, state: State, number: int) -> State:
         state = self._host(self._spend(state, "resets"), number, does="LUN RESET")

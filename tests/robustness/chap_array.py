@@ -11,6 +11,7 @@ from storage_model.options.secret import Secret
 from storage_model.standards.iscsi_pdu import LoginResponsePdu, Stage
 from storage_model.standards.iscsi_text import parse_text
 from tests.support.array_process import HOST, ArrayProcess, running_array
+from tests.support.cdbs import TEST_UNIT_READY
 from tests.support.chap_login import SECRET, TARGET_SECRET, TARGET_USER, USER
 from tests.support.raw_initiator import RUDE, RawInitiator
 
@@ -51,8 +52,8 @@ class ChapArray:
     async def log_in_and_out(self) -> None:
         """Assert that an initiator with the correct secret can log in and run a command."""
         session = await self.log_in()
-        await session.execute(0, bytes(6))
-        assert (await session.execute(0, bytes(6))).status == 0
+        await session.execute(0, TEST_UNIT_READY)
+        assert (await session.execute(0, TEST_UNIT_READY)).status == 0
         await session.logout()
 
 

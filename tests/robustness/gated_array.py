@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from initiator_shim.named_commands import build_command
 from storage_model.standards.iscsi_pdu import NopInPdu, NopOutPdu, Pdu, ScsiCommandPdu, ScsiResponsePdu, lun_to_bytes
 from storage_model.volume import Buffer
 from target.iscsi.connection import Connection, Phase
@@ -22,6 +23,7 @@ from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.testing.harness.waiting import wait_until
 from target.volumes.memory_volume import MemoryVolume
+from tests.support.cdbs import read_cdb, write_cdb
 from tests.support.raw_initiator import RawInitiator
 
 IQN = "iqn.2026-11.org.pairvol:gated"
@@ -75,19 +77,19 @@ class GatedVolume(MemoryVolume):
 def write_command(lba: int, data: bytes = b"", blocks: int | None = None, **fields: Any) -> ScsiCommandPdu:
     """Build a WRITE(10). By default all its data is immediate data."""
     count = len(data) // BLOCK if blocks is None else blocks
-    cdb = b"\x2a\0" + lba.to_bytes(4, "big") + b"\0" + count.to_bytes(2, "big") + bytes(7)
+    cdb = write_cdb(lba, count).ljust(16, b"\0")
     pdu = ScsiCommandPdu(write=True, lun=LUN_0, cdb=cdb, expected_data_transfer_length=count * BLOCK, data=data)
     return replace(pdu, **fields)
 
 
 def read_command(lba: int, blocks: int, **fields: Any) -> ScsiCommandPdu:
-    cdb = b"\x28\0" + lba.to_bytes(4, "big") + b"\0" + blocks.to_bytes(2, "big") + bytes(7)
+    cdb = read_cdb(lba, blocks).ljust(16, b"\0")
     pdu = ScsiCommandPdu(read=True, lun=LUN_0, cdb=cdb, expected_data_transfer_length=blocks * BLOCK)
     return replace(pdu, **fields)
 
 
 TEST_UNIT_READY = ScsiCommandPdu(lun=LUN_0, cdb=bytes(16))
-RESERVE_6 = ScsiCommandPdu(lun=LUN_0, cdb=b"\x16" + bytes(15))
+RESERVE_6 = ScsiCommandPdu(lun=LUN_0, cdb=build_command("RESERVE(6)").cdb.ljust(16, b"\0"))
 
 
 def block(value: int, count: int = 1) -> bytes:

@@ -3,6 +3,7 @@
 import socket
 from collections.abc import Awaitable, Callable
 
+from initiator_shim.named_commands import build_command
 from storage_model.standards.iscsi_pdu import (
     RESERVED_TAG,
     DataOutPdu,
@@ -104,7 +105,7 @@ async def ordered_behind_a_write(array: GatedArray, initiator: RawInitiator) -> 
 async def compare_and_write_behind_a_write(array: GatedArray, initiator: RawInitiator) -> None:
     """Queue a COMPARE AND WRITE behind a blocked write to its range, and another write behind that."""
     await write_in_a_thread(array, initiator)
-    cdb = b"\x89" + bytes(12) + b"\1\0\0"
+    cdb = build_command("COMPARE AND WRITE", blocks=1).cdb
     data = block(0) + block(2)
     initiator.command(ScsiCommandPdu(write=True, lun=LUN_0, cdb=cdb, expected_data_transfer_length=1024, data=data))
     initiator.command(write_command(0, block(3)))

@@ -9,6 +9,7 @@ from functools import partial
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.standards.iscsi_pdu import (
     RESERVED_TAG,
     DataInPdu,
@@ -360,9 +361,13 @@ async def _write_for_a_while(
 # SANITIZE and FORMAT UNIT
 
 ERASING = {
-    "block erase": ScsiCommandPdu(lun=LUN_0, cdb=b"\x48\x82" + bytes(14)),
-    "block erase, waited for": ScsiCommandPdu(lun=LUN_0, cdb=b"\x48\x02" + bytes(14)),
-    "format": ScsiCommandPdu(lun=LUN_0, cdb=b"\x04" + bytes(15)),
+    "block erase": ScsiCommandPdu(
+        lun=LUN_0, cdb=build_command("SANITIZE/BLOCK ERASE", immed=True).cdb.ljust(16, b"\0")
+    ),
+    "block erase, waited for": ScsiCommandPdu(
+        lun=LUN_0, cdb=build_command("SANITIZE/BLOCK ERASE").cdb.ljust(16, b"\0")
+    ),
+    "format": ScsiCommandPdu(lun=LUN_0, cdb=build_command("FORMAT UNIT").cdb.ljust(16, b"\0")),
 }
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
+from tests.support.cdbs import TEST_UNIT_READY
 from tests.support.shims import plain_array, shim
 
 WARNING = "cannot accept new connections: Too many open files; existing connections are not affected"
@@ -35,7 +36,7 @@ async def test_portal_survives_descriptor_exhaustion(tmp_path: Path) -> None:
     async with running_array(tmp_path) as array, AsyncExitStack() as stack:
         session = await array.connect()
         await overrun(array.process.pid, array.address[1], array.process.log, stack)
-        assert (await session.execute(0, bytes(6))).status == 0
+        assert (await session.execute(0, TEST_UNIT_READY)).status == 0
         await array.assert_serving()
         assert_logged_once(array.log)
         session.close()
@@ -45,7 +46,7 @@ async def test_shim_survives_descriptor_exhaustion(tmp_path: Path) -> None:
     async with plain_array(tmp_path) as array, shim(tmp_path, array) as running, AsyncExitStack() as stack:
         session = await running.host()
         await overrun(running.process.pid, running.port, running.process.log, stack)
-        assert (await session.execute(0, bytes(6))).status == 0
+        assert (await session.execute(0, TEST_UNIT_READY)).status == 0
         await (await running.host("another", 2)).logout()
         assert_logged_once(running.log)
         session.close()

@@ -36,6 +36,7 @@ from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.testing.harness.waiting import wait_until
 from target.volumes.memory_volume import MemoryVolume
 from tests.robustness.chap_array import CHAP, chap_array
+from tests.support.cdbs import TEST_UNIT_READY
 from tests.support.chap_login import SECRET, USER, control
 from tests.support.iscsi_driver import IQN, TARGET
 from tests.support.raw_initiator import RUDE, RawInitiator
@@ -290,13 +291,13 @@ async def test_array_process_keeps_serving_during_a_connection_flood(tmp_path: P
     limits = Limits()
     async with chap_array(tmp_path, CHAP) as array, AsyncExitStack() as stack:
         session = await array.log_in("iqn.2026-11.org.example:early")
-        await session.execute(0, bytes(6))
+        await session.execute(0, TEST_UNIT_READY)
         status = Path(f"/proc/{array.process.process.pid}/status")
         resident = _resident(status)
         for _ in range(2):
             for _ in range(3 * limits.login_connections_per_address):
                 await stack.enter_async_context(RawInitiator.connection(array.process.address))
-            assert (await session.execute(0, bytes(6))).status == 0
+            assert (await session.execute(0, TEST_UNIT_READY)).status == 0
             await array.log_in_and_out()
         assert "evicted because too many connections have not logged in" in array.process.log
         assert _resident(status) - resident < 16 << 20

@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.standards.iscsi_pdu import (
     NopInPdu,
     NopOutPdu,
@@ -49,7 +50,7 @@ def _write_without_data(array: GatedArray, initiator: RawInitiator, rng: random.
 
 
 def _compare_and_write(array: GatedArray, initiator: RawInitiator, rng: random.Random) -> None:
-    cdb = b"\x89" + bytes(8) + bytes((rng.randrange(8),)) + bytes(3) + b"\1\0\0"
+    cdb = build_command("COMPARE AND WRITE", lba=rng.randrange(8), blocks=1).cdb
     data = block(1) + block(1)
     initiator.command(ScsiCommandPdu(write=True, lun=LUN_0, cdb=cdb, expected_data_transfer_length=1024, data=data))
 

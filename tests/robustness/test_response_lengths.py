@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
+from initiator_shim.named_commands import build_command
 from storage_model.standards.iscsi_pdu import DataInPdu, RejectPdu, ScsiCommandPdu, SnackRequestPdu
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
@@ -17,6 +18,7 @@ from target.scsi.commands.table import COMMAND_ROWS
 from target.scsi.unit.command_row import DataDirection
 from tests.conformance.scsi.bench import Bench, make_bench
 from tests.support.array_process import ArrayProcess, running_array
+from tests.support.cdbs import read_cdb
 from tests.support.raw_initiator import RawInitiator
 
 FIELDS = {
@@ -168,9 +170,7 @@ async def test_data_in_fits_max_recv_data_segment_length(array: ArrayProcess, se
         initiator.command(command)  # clears the power-on unit attention
         await initiator.receive()
         initiator.command(
-            ScsiCommandPdu(
-                itt=0, read=True, expected_data_transfer_length=65536, cdb=b"\x28" + bytes(7) + b"\x80" + bytes(7)
-            )
+            ScsiCommandPdu(itt=0, read=True, expected_data_transfer_length=65536, cdb=read_cdb(0, 128).ljust(16, b"\0"))
         )
         pdus = await collected(initiator)
         assert max(len(pdu.data) for pdu in pdus) <= segment
@@ -183,7 +183,12 @@ async def test_data_in_is_never_more_than_expected(array: ArrayProcess, expected
     async with RawInitiator.connection(array.address) as initiator:
         await initiator.log_in(array.iqn)
         initiator.command(
-            ScsiCommandPdu(itt=0, read=True, expected_data_transfer_length=expected, cdb=b"\x12\0\0\0\xff" + bytes(11))
+            ScsiCommandPdu(
+                itt=0,
+                read=True,
+                expected_data_transfer_length=expected,
+                cdb=build_command("INQUIRY", read=255).cdb.ljust(16, b"\0"),
+            )
         )
         pdus = await collected(initiator)
         assert sum(len(pdu.data) for pdu in pdus) == expected

@@ -19,6 +19,7 @@ from storage_model.standards.iscsi_pdu import LoginResponsePdu, TextRequestPdu, 
 from storage_model.standards.iscsi_text import format_text
 from target.testing.harness.waiting import wait_until
 from tests.robustness.chap_array import chap_array, secret_file
+from tests.support.cdbs import TEST_UNIT_READY
 from tests.support.chap_login import SECRET, USER
 from tests.support.raw_initiator import RUDE, RawInitiator
 from tests.support.shims import ShimUnderTest, plain_array, shim
@@ -43,7 +44,7 @@ async def test_silent_connections_are_evicted_and_sessions_survive(tmp_path: Pat
         await wait_until(lambda: sum(reader.at_eof() for reader in silent) == 2 * LOGINS_MAX - LOGINS_PER_ADDRESS_MAX)
         assert all(reader.at_eof() for reader in silent[:LOGINS_MAX]), "the oldest are evicted"
         await (await running.host("second", 2)).logout()
-        assert (await first.execute(0, bytes(6))).status == 0
+        assert (await first.execute(0, TEST_UNIT_READY)).status == 0
         first.close()
 
 

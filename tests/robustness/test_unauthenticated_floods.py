@@ -18,9 +18,10 @@ from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, run_modu
 from storage_model.options.token import VaultToken
 from target.testing.harness.processes import ChildProcess, free_port, running
 from target.testing.harness.waiting import wait_until
-from tests.support.hand_written_sites import BLOCK, write_cdb
+from tests.support.cdbs import RESERVE_6, write_cdb
+from tests.support.hand_written_sites import BLOCK
 from tests.support.quorum_sites import QuorumSites, quorum_sites, send
-from tests.support.shims import GOOD, RESERVE_6
+from tests.support.shims import GOOD
 
 FLOOD_SECONDS = os.environ.get("FLOOD_SECONDS", "2")
 MAX_PAUSE_SECONDS = 1.0

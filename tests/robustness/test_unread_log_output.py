@@ -15,6 +15,7 @@ from initiator_shim.initiator.transport import IscsiSession
 from storage_model.process.standard_streams import EXIT_FLUSH_TIMEOUT_SECONDS, NonBlockingStream
 from target.testing.harness.processes import ROOT, die_with_parent, free_port
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import TEST_UNIT_READY, write_cdb
 from tests.support.shims import PLAIN_TARGET, plain_array
 
 PIPE_BYTES = 4096
@@ -74,8 +75,8 @@ async def test_unread_log_does_not_block_io_or_lose_lines(side: str, tmp_path: P
         first = await log_in(port, 0)
         for number in range(1, 80):
             await (await log_in(port, number)).logout()
-        await first.execute(0, bytes(6))
-        write = b"\x2a" + bytes(6) + b"\0\1\0"
+        await first.execute(0, TEST_UNIT_READY)
+        write = write_cdb(0)
         assert (await first.execute(0, write, bytes(512))).status == 0
         lines = []
         while b"example:079" not in (line := await asyncio.to_thread(program.errors.readline)):
@@ -103,8 +104,8 @@ async def test_closed_log_pipe_affects_neither_io_nor_shutdown(side: str, tmp_pa
         program.errors.close()
         program.output.close()
         session = await log_in(port, 1)
-        await session.execute(0, bytes(6))
-        assert (await session.execute(0, bytes(6))).status == 0
+        await session.execute(0, TEST_UNIT_READY)
+        assert (await session.execute(0, TEST_UNIT_READY)).status == 0
         await session.logout()
         program.process.terminate()
         await wait_until(lambda: program.process.poll() is not None, within=15, what="the exit")

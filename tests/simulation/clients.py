@@ -1,4 +1,4 @@
-"""iSCSI clients for simulated hosts, which reconnect automatically, and CDB builders."""
+"""iSCSI clients for simulated hosts, which reconnect automatically."""
 
 import asyncio
 from dataclasses import dataclass
@@ -8,7 +8,6 @@ from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.nexus import ITNexus
-from storage_model.standards.scsi_cdb import UNMAP_BIT, OperationCode, PrInAction, PrOutAction
 from storage_model.volume import Buffer
 from tests.simulation.arrays import IQN
 
@@ -76,48 +75,3 @@ class Client:
     def close(self) -> None:
         if self._session is not None:
             self._session.close()
-
-
-def _ten(code: OperationCode, lba: int, count: int) -> bytes:
-    return bytes((code, 0)) + lba.to_bytes(4) + b"\0" + count.to_bytes(2) + b"\0"
-
-
-def write_cdb(lba: int, count: int, *, fua: bool = False) -> bytes:
-    cdb = bytearray(_ten(OperationCode.WRITE_10, lba, count))
-    cdb[1] = 0x08 if fua else 0
-    return bytes(cdb)
-
-
-def unmap_cdb(length: int) -> bytes:
-    return _ten(OperationCode.UNMAP, 0, length)
-
-
-def unmapping_write_same_cdb(lba: int, count: int) -> bytes:
-    cdb = bytearray(_ten(OperationCode.WRITE_SAME_10, lba, count))
-    cdb[1] = UNMAP_BIT
-    return bytes(cdb)
-
-
-def read_cdb(lba: int, count: int) -> bytes:
-    return _ten(OperationCode.READ_10, lba, count)
-
-
-FLUSH = _ten(OperationCode.SYNCHRONIZE_CACHE_10, 0, 0)
-READ_CAPACITY = _ten(OperationCode.READ_CAPACITY_10, 0, 0)
-TEST_UNIT_READY = bytes((OperationCode.TEST_UNIT_READY, 0, 0, 0, 0, 0))
-INQUIRY = bytes((OperationCode.INQUIRY, 0, 0, 0, 36, 0))
-UNIT_SERIAL_NUMBER = bytes((OperationCode.INQUIRY, 1, 0x80, 0, 255, 0))
-RESERVE = bytes((OperationCode.RESERVE_6, 0, 0, 0, 0, 0))
-RELEASE = bytes((OperationCode.RELEASE_6, 0, 0, 0, 0, 0))
-
-
-def reserve_out_cdb(action: PrOutAction, scope_and_type: int, length: int) -> bytes:
-    return bytes((OperationCode.PERSISTENT_RESERVE_OUT, action, scope_and_type, 0, 0)) + length.to_bytes(4) + b"\0"
-
-
-def reserve_in_cdb(action: PrInAction, length: int) -> bytes:
-    return bytes((OperationCode.PERSISTENT_RESERVE_IN, action, 0, 0, 0, 0, 0)) + length.to_bytes(2) + b"\0"
-
-
-def compare_and_write_cdb(lba: int) -> bytes:
-    return bytes((OperationCode.COMPARE_AND_WRITE, 0)) + lba.to_bytes(8) + b"\0\0\0\x01\0\0"

@@ -11,6 +11,7 @@ from random import Random
 from unittest.mock import patch
 
 from initiator_shim.initiator.session_errors import SessionError
+from initiator_shim.named_commands import build_command
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairRole
 from storage_model.protocol import forward_frames
@@ -19,14 +20,14 @@ from storage_model.volume import Pieces
 from target.replication.data_path.p_vol import PrimaryVolume
 from target.scsi.commands import provisioning
 from tests.simulation.arrays import LUNS, PORTAL, REGIONS, SimulatedArray
-from tests.simulation.clients import FLUSH, Client, unmap_cdb, unmapping_write_same_cdb, write_cdb
+from tests.simulation.clients import Client
 from tests.simulation.disks import BLOCK, list_numbers, numbered
 from tests.simulation.durability import Durability
 from tests.simulation.event_loop import Process
 from tests.simulation.features import DATA
 from tests.simulation.invariants import Invariant
 from tests.simulation.sites import SimulatedSites
-from tests.support.scsi_codecs import unmap_parameter_list
+from tests.support.cdbs import SYNCHRONIZE_CACHE, write_cdb
 
 _OWN_REGIONS = range(REGIONS[DATA], REGIONS[DATA] + 4)
 _REGION_BLOCKS = REGION_BYTES // BLOCK
@@ -108,14 +109,16 @@ class DiscardingHost:
             self._acknowledged.add(value)
 
     async def _discard(self, client: Client, regions: range) -> None:
-        extent = regions.start * _REGION_BLOCKS, len(regions) * _REGION_BLOCKS
-        parameters = unmap_parameter_list([extent])
-        commands = (unmap_cdb(len(parameters)), parameters), (unmapping_write_same_cdb(*extent), bytes(BLOCK))
+        lba = regions.start * _REGION_BLOCKS
+        blocks = len(regions) * _REGION_BLOCKS
+        unmap = build_command("UNMAP", lba=lba, blocks=blocks)
+        write_same = build_command("WRITE SAME(10)", lba=lba, blocks=blocks, unmap=True)
+        commands = (unmap.cdb, unmap.data_out), (write_same.cdb, bytes(BLOCK))
         before = self._list_current(client)
         if not await _succeeds(client, *self._random.choice(commands)):
             return
 
-        is_flushed = self._random.random() < 0.3 and await _succeeds(client, FLUSH)
+        is_flushed = self._random.random() < 0.3 and await _succeeds(client, SYNCHRONIZE_CACHE)
         if self._list_current(client) == before:
             for array, _ in before:
                 self._check(array, regions, is_flushed=is_flushed)

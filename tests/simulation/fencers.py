@@ -9,11 +9,11 @@ from storage_model.reservations.persistent import ReservationType
 from storage_model.standards.scsi_cdb import PrInAction, PrOutAction
 from storage_model.standards.scsi_persistent_reservation import BasicParameters
 from tests.simulation.arrays import LUNS
-from tests.simulation.clients import reserve_in_cdb, reserve_out_cdb
 from tests.simulation.features import DATA
 from tests.simulation.journal import Journal
 from tests.simulation.multipath import MultipathHost, Verdict, judge
 from tests.simulation.oracle import Oracle
+from tests.support.cdbs import pr_in_cdb, pr_out_cdb
 
 _RETRY_SECONDS = 0.2
 _TYPE = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
@@ -49,7 +49,7 @@ class Fencers:
         (victim,) = (key for name, key in self._keys.items() if name != array)
         if await self._send_out(array, _Out.PREEMPT_AND_ABORT, victim):
             return True
-        data = (await self._send(array, reserve_in_cdb(PrInAction.READ_KEYS, 64), b"", 64)).data_in
+        data = (await self._send(array, pr_in_cdb(PrInAction.READ_KEYS, 64), b"", 64)).data_in
         keys = [int.from_bytes(data[at : at + 8]) for at in range(8, len(data), 8)]
         return keys == [self._keys[array]]  # an earlier attempt with an unknown outcome has succeeded
 
@@ -62,7 +62,7 @@ class Fencers:
 
     async def _send_out(self, array: str, action: PrOutAction, action_key: int = 0) -> bool:
         data = BasicParameters(self._keys[array], action_key).encode()
-        verdict = judge(await self._send(array, reserve_out_cdb(action, _TYPE, len(data)), data, 0))
+        verdict = judge(await self._send(array, pr_out_cdb(action, _TYPE, len(data)), data, 0))
         self._journal.note(self._nodes[array].name, action.name, verdict.name)
         self._journal.outcomes[f"{action.name} {verdict.name}"] += 1
         return verdict is Verdict.GOOD

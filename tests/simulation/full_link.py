@@ -8,13 +8,14 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.timeouts import HOST_COMMAND_TIMEOUT_SECONDS
 from tests.simulation.arrays import LUNS, PORTAL, REGIONS, SimulatedArray
 from tests.simulation.cli_operator import CliOperator
-from tests.simulation.clients import Client, write_cdb
+from tests.simulation.clients import Client
 from tests.simulation.disks import BLOCK, numbered
 from tests.simulation.event_loop import Process
 from tests.simulation.features import BULK
 from tests.simulation.invariants import Invariant
 from tests.simulation.multipath import Verdict, judge
 from tests.simulation.sites import SimulatedSites
+from tests.support.cdbs import write_cdb
 
 _WARM_UP_SECONDS = 8.0
 _MEASURED_SECONDS = 24.0

@@ -12,7 +12,7 @@ from initiator_shim.initiator.task import ScsiOutcome
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from tests.simulation.arrays import LUNS, REGIONS, SERIALS
-from tests.simulation.clients import FLUSH, RELEASE, RESERVE, Client, read_cdb, write_cdb
+from tests.simulation.clients import Client
 from tests.simulation.dependents import Dependents
 from tests.simulation.disks import BLOCK, number_of, numbered
 from tests.simulation.durability import Durability
@@ -25,6 +25,7 @@ from tests.simulation.readiness import Readiness
 from tests.simulation.registers import Outcome, Registers
 from tests.simulation.reservers import Reserver
 from tests.simulation.tables import Tables
+from tests.support.cdbs import RELEASE_6, RESERVE_6, SYNCHRONIZE_CACHE, read_cdb, write_cdb
 
 T = TypeVar("T")
 WORKERS = 2
@@ -211,7 +212,7 @@ class Host(HostMachine):
         await self._client.session()
         begun = self._registers.begin_flush(pair, self.serial)
         covered = self._durability.begin_flush(pair)
-        outcome = await self._client.execute(LUNS[pair], FLUSH)
+        outcome = await self._client.execute(LUNS[pair], SYNCHRONIZE_CACHE)
         if outcome.status == ScsiStatus.GOOD:
             self._durability.check(covered)
             self._registers.end_flush(pair, self.serial, begun)
@@ -294,7 +295,7 @@ class Host(HostMachine):
             await self._reserve()
         elif chance > 1 - workload.release:
             self._owner = False
-            await self._quorum.execute(LUNS["quorum0"], RELEASE)
+            await self._quorum.execute(LUNS["quorum0"], RELEASE_6)
             self._journal.note(self.name, "releases")
         elif random.random() < 0.7:
             result = await self.write("quorum0", random.choice([range(lba, lba + 1) for lba in _SHARED]))
@@ -313,7 +314,7 @@ class Host(HostMachine):
         await self._quorum.session()
         begin = self._journal.clock()
         self._owner = False
-        outcome = await execute_with_ua_retry(self._quorum, LUNS["quorum0"], RESERVE, b"", 0, 8.0)
+        outcome = await execute_with_ua_retry(self._quorum, LUNS["quorum0"], RESERVE_6, b"", 0, 8.0)
         text = "GOOD" if outcome.status == ScsiStatus.GOOD else f"status {outcome.status:02X}h"
         self._journal.note(self.name, "reserves:", text)
         self._journal.outcomes[f"RESERVE {text}"] += 1

@@ -12,22 +12,15 @@ from initiator_shim.initiator.command_executor import execute_with_ua_retry, par
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.named_commands import build_command
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.timeouts import HOST_COMMAND_TIMEOUT_SECONDS, HOST_PATH_TIMEOUT_SECONDS
+from storage_model.standards.scsi_pages import VpdPage
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.chaos.active_active.history import EMPTY, Kind, Operation
 from tests.simulation.arrays import LUNS, PORTAL, REGIONS
-from tests.simulation.clients import (
-    FLUSH,
-    INQUIRY,
-    READ_CAPACITY,
-    UNIT_SERIAL_NUMBER,
-    Client,
-    compare_and_write_cdb,
-    read_cdb,
-    write_cdb,
-)
+from tests.simulation.clients import Client
 from tests.simulation.disks import BLOCK, number_of, numbered
 from tests.simulation.durability import Durability
 from tests.simulation.features import DATA, Change
@@ -35,9 +28,14 @@ from tests.simulation.host_machine import SHIM, HostMachine
 from tests.simulation.invariants import Invariant
 from tests.simulation.oracle import Oracle
 from tests.simulation.sites import SimulatedSites
+from tests.support.cdbs import READ_CAPACITY_10, SYNCHRONIZE_CACHE, read_cdb, write_cdb
 
 BLOCKS = 4
 """The number of blocks of each volume for which all hosts compete."""
+_INQUIRIES = (
+    build_command("INQUIRY", read=36).cdb,
+    build_command("INQUIRY", page_code=VpdPage.UNIT_SERIAL_NUMBER, read=255).cdb,
+)
 _RETRY_SECONDS = 0.2
 _PATH_CHECK_SECONDS = 1.0
 _MAX_ATTEMPTS = 30
@@ -111,7 +109,7 @@ class HostPath:
             self.wwids = {}
         wwids = self.wwids
         if pair not in wwids:
-            for cdb in (INQUIRY, UNIT_SERIAL_NUMBER):
+            for cdb in _INQUIRIES:
                 outcome = await execute_with_ua_retry(session, LUNS[pair], cdb, b"", 255, HOST_PATH_TIMEOUT_SECONDS)
                 if outcome.status != ScsiStatus.GOOD:
                     raise SessionError("INQUIRY failed")
@@ -194,7 +192,7 @@ class MultipathHost(HostMachine):
     async def _read_capacity(self, path: HostPath) -> int:
         """Return the number of blocks, or 0 if the command fails."""
         try:
-            outcome = await path.client.execute(LUNS[DATA], READ_CAPACITY, b"", 8, HOST_COMMAND_TIMEOUT_SECONDS)
+            outcome = await path.client.execute(LUNS[DATA], READ_CAPACITY_10, b"", 8, HOST_COMMAND_TIMEOUT_SECONDS)
         except SessionError:
             return 0
         return int.from_bytes(outcome.data_in[:4]) + 1 if outcome.status == ScsiStatus.GOOD else 0
@@ -258,7 +256,7 @@ class MultipathHost(HostMachine):
 
     async def _flush(self, pair: str, path: HostPath) -> None:
         covered = self._durability.begin_flush(pair)
-        if await self._succeeds(path, pair, FLUSH):
+        if await self._succeeds(path, pair, SYNCHRONIZE_CACHE):
             self._durability.check(covered)
 
     async def _succeeds(self, path: HostPath, pair: str, cdb: bytes, data: bytes = b"") -> bool:
@@ -393,4 +391,9 @@ def _encode(command: _Command, operation: Operation) -> tuple[int, bytes, bytes,
         return lun, read_cdb(command.lba, 1), b"", BLOCK
     if command.kind is Kind.WRITE:
         return lun, write_cdb(command.lba, 1, fua=_has_fua(operation.value)), data, 0
-    return lun, compare_and_write_cdb(command.lba), numbered(operation.expected, 1) + data, 0
+    return (
+        lun,
+        build_command("COMPARE AND WRITE", lba=command.lba, blocks=1).cdb,
+        numbered(operation.expected, 1) + data,
+        0,
+    )

@@ -7,11 +7,11 @@ from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.session_errors import SessionError
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from tests.simulation.arrays import LUNS
-from tests.simulation.clients import RELEASE, RESERVE
 from tests.simulation.features import QUORUM
 from tests.simulation.invariants import Invariant
 from tests.simulation.journal import Journal
 from tests.simulation.multipath import MultipathHost
+from tests.support.cdbs import RELEASE_6, RESERVE_6
 
 _TIMEOUT_SECONDS = 5.0
 _RETRY_SECONDS = 1.0
@@ -19,13 +19,13 @@ _RETRY_SECONDS = 1.0
 
 async def win_quorum(node: MultipathHost, rival: MultipathHost, journal: Journal) -> None:
     """Make ``node`` the owner, with a reset if the disk is reserved. Then check that ``rival`` is excluded."""
-    if not await _send(node, RESERVE):
+    if not await _send(node, RESERVE_6):
         await node.call(lambda: _reset(node))
-        while not await _send(node, RESERVE):  # noqa: ASYNC110 (time is virtual)
+        while not await _send(node, RESERVE_6):  # noqa: ASYNC110 (time is virtual)
             await asyncio.sleep(_RETRY_SECONDS)
     journal.note(node.name, "owns the quorum disk")
     journal.outcomes["quorum disk won"] += 1
-    challenge = asyncio.create_task(_send(rival, RESERVE))
+    challenge = asyncio.create_task(_send(rival, RESERVE_6))
     await asyncio.wait([challenge], timeout=_RETRY_SECONDS)  # the rival may be dead
     if challenge.done() and challenge.result():
         journal.violated(Invariant.ONE_OWNER, f"{rival.name} reserved the quorum disk while {node.name} owned it")
@@ -33,7 +33,7 @@ async def win_quorum(node: MultipathHost, rival: MultipathHost, journal: Journal
 
 
 async def release_quorum(node: MultipathHost) -> None:
-    await _send(node, RELEASE)
+    await _send(node, RELEASE_6)
 
 
 async def _send(node: MultipathHost, cdb: bytes) -> bool:

@@ -7,9 +7,10 @@ from initiator_shim.initiator.task import ScsiOutcome
 from storage_model.standards.scsi_sense import SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.simulation.arrays import LUNS, SimulatedArray
-from tests.simulation.clients import TEST_UNIT_READY, Client
+from tests.simulation.clients import Client
 from tests.simulation.invariants import Invariant
 from tests.simulation.journal import Journal
+from tests.support.cdbs import TEST_UNIT_READY
 
 _SECONDS = 8.0
 

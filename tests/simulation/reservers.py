@@ -14,11 +14,12 @@ from storage_model.standards.scsi_persistent_reservation import BasicParameters
 from storage_model.standards.scsi_sense import SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.simulation.arrays import LUNS
-from tests.simulation.clients import Client, reserve_in_cdb, reserve_out_cdb
+from tests.simulation.clients import Client
 from tests.simulation.features import Fencing
 from tests.simulation.invariants import Invariant
 from tests.simulation.journal import Journal
 from tests.simulation.tables import Answer, Tables
+from tests.support.cdbs import pr_in_cdb, pr_out_cdb
 
 _SECONDS = 8.0
 _REPORT_BYTES = 1024
@@ -114,7 +115,7 @@ class Reserver:
         begun = self._tables.begin_request(self._fencing.pair, self._serial, request)
         answer = Answer.NONE
         try:
-            outcome = await self._execute(reserve_out_cdb(action, kind, len(data)), data, 0)
+            outcome = await self._execute(pr_out_cdb(action, kind, len(data)), data, 0)
             answer = _answer(outcome)
         finally:
             self._journal.note(self._client.name, action.name, f"{key:x} {action_key:x} type {kind}:", answer.value)
@@ -131,7 +132,7 @@ class Reserver:
         return await execute_with_ua_retry(self._client, lun, cdb, data, length, _SECONDS)
 
     async def _read(self, action: PrInAction) -> bytes | None:
-        cdb = reserve_in_cdb(action, _REPORT_BYTES)
+        cdb = pr_in_cdb(action, _REPORT_BYTES)
         outcome = await self._execute(cdb, b"", _REPORT_BYTES)
         good = outcome.status == ScsiStatus.GOOD
         self._journal.outcomes[f"{action.name} {'GOOD' if good else 'NONE'}"] += 1

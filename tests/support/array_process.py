@@ -9,9 +9,11 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from initiator_shim.initiator.transport import DEFAULT_ISID, IscsiSession
+from initiator_shim.named_commands import build_command
 from storage_model.standards.scsi_pages import Association, decode_designators
 from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import TEST_UNIT_READY
 
 STOP_SECONDS = 6.0
 """Limit for an array's exit after a signal on a busy machine. An array that waited for a logout would take 10 s."""
@@ -33,13 +35,13 @@ class ArrayProcess(ArrayProgram):
     async def connect(self, initiator_name: str = HOST, isid: bytes = DEFAULT_ISID) -> IscsiSession:
         """Log in and clear the power-on unit attention of LUN 0."""
         session = await super().connect(initiator_name, isid)
-        await session.execute(0, bytes(6))
+        await session.execute(0, TEST_UNIT_READY)
         return session
 
     async def assert_serving(self) -> None:
         """Assert that a new initiator can log in and that TEST UNIT READY returns GOOD."""
         session = await self.connect("iqn.2026-11.org.example:healthy", bytes.fromhex("00023d0000fe"))
-        assert (await session.execute(0, bytes(6))).status == 0
+        assert (await session.execute(0, TEST_UNIT_READY)).status == 0
         await session.logout()
 
     async def end_by(self, number: signal.Signals) -> float:
@@ -68,7 +70,7 @@ async def running_array(directory: Path, *arguments: str, name: str = "array") -
 async def identity(session: IscsiSession, lun: int) -> tuple[object, ...]:
     """Return the LU's Unit Serial Number VPD page and its logical unit designators."""
     pages = [
-        (await session.execute(lun, bytes((0x12, 1, page, 4, 0, 0)), data_in_length=1024)).data_in
+        (await session.execute(lun, *build_command("INQUIRY", page_code=page, read=1024))).data_in
         for page in (0x80, 0x83)
     ]
     unit = (one for one in decode_designators(pages[1]) if one.association == Association.LOGICAL_UNIT)

@@ -11,6 +11,7 @@ from target.array.reload import Reloader
 from target.configuration.config import ArrayConfig
 from target.health.monitor import HealthMonitor
 from tests.support.array_process import ArrayProcess, reload_by_signal
+from tests.support.cdbs import READ_CAPACITY_10
 
 ARRAY = '[array]\nportals = ["127.0.0.1:0"]\n'
 VOLUME = '[[volumes]]\nname = "v{0}"\nlun = {0}\nfile = "v{0}.img"\nsize = "{1}MiB"\n'
@@ -49,6 +50,6 @@ class Served:
         return f"{outcome.sense[2]:x} {outcome.sense[12:14].hex()}" if outcome.status else ""
 
     async def capacity(self, lun: int) -> int:
-        outcome = await self.session.execute(lun, b"\x25" + bytes(9), data_in_length=8)
+        outcome = await self.session.execute(lun, READ_CAPACITY_10, data_in_length=8)
         assert outcome.status == 0
         return (int.from_bytes(outcome.data_in[:4]) + 1) * 512

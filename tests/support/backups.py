@@ -12,7 +12,7 @@ from target.api.protocol import JsonObject
 from target.testing.harness.processes import running
 from target.testing.harness.waiting import wait_until
 from tests.matrix.installation import run_tool
-from tests.support.hand_written_sites import read_cdb, write_cdb
+from tests.support.cdbs import read_cdb, write_cdb
 
 SIZE_BYTES = 4 << 20
 SECONDS = 60.0

@@ -24,7 +24,8 @@ def pr_in_cdb(action: PrInAction, length_bytes: int) -> bytes:
     return build_command(f"PERSISTENT RESERVE IN/{action.name}", read=length_bytes).cdb
 
 
-def pr_out_cdb(action: int, pr_type: int = 0, length_bytes: int = 24) -> bytes:
+def pr_out_cdb(action: int, scope_and_type: int = 0, length_bytes: int = 24) -> bytes:
     """Return the CDB for a parameter list of ``length_bytes``, which the caller encodes."""
     name = f"PERSISTENT RESERVE OUT/{PrOutAction(action).name}"
-    return build_command(name, pr_type=pr_type, write=bytes(length_bytes)).cdb
+    scope, pr_type = divmod(scope_and_type, 16)
+    return build_command(name, scope=scope, pr_type=pr_type, write=bytes(length_bytes)).cdb

@@ -3,8 +3,7 @@
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite
 from target.api.protocol import JsonObject
-
-_READ_FIRST_BLOCK = bytes((0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0))
+from tests.support.cdbs import read_cdb
 
 
 async def list_credentials(site: ManagedSite, kind: str) -> list[JsonObject]:
@@ -20,6 +19,6 @@ async def can_read(site: ManagedSite) -> bool:
     """Return True if a new session can read LUN 0."""
     session = await site.admin_session()
     try:
-        return (await execute_with_ua_retry(session, 0, _READ_FIRST_BLOCK, b"", 512, TIMEOUT_SECONDS)).status == 0
+        return (await execute_with_ua_retry(session, 0, read_cdb(0), b"", 512, TIMEOUT_SECONDS)).status == 0
     finally:
         session.close()

@@ -5,11 +5,24 @@ import struct
 from initiator_shim.initiator.command_executor import execute_with_ua_retry, parse_sense
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.named_commands import build_command
+from storage_model.reservations.persistent import ReservationType
+from storage_model.standards.scsi_cdb import PrInAction
+from storage_model.standards.scsi_pages import VpdPage
+from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.waiting import wait_until
-from tests.support.hand_written_sites import read_cdb, write_cdb
+from tests.support.cdbs import (
+    READ_CAPACITY_10,
+    SYNCHRONIZE_CACHE,
+    TEST_UNIT_READY,
+    pr_in_cdb,
+    pr_out_cdb,
+    read_cdb,
+    write_cdb,
+)
 
-GOOD = 0x00
-CONFLICT = 0x18
+GOOD = ScsiStatus.GOOD
+CONFLICT = ScsiStatus.RESERVATION_CONFLICT
 STANDBY = (2, 0x040B)
 TRY_AGAIN = (2, 0x040A)
 NO_MEDIUM = (2, 0x3A00)
@@ -42,7 +55,7 @@ class DiskUser:
         """Wait until TEST UNIT READY has the result ``result``."""
 
         async def has_result() -> bool:
-            return await self.execute(bytes(6)) == result
+            return await self.execute(TEST_UNIT_READY) == result
 
         await wait_until(has_result, within=SECONDS, what=f"TEST UNIT READY returns {result}")
 
@@ -53,31 +66,34 @@ class DiskUser:
         return await self.query(read_cdb(lba, blocks), blocks * 512)
 
     async def flush(self) -> Result:
-        return await self.execute(b"\x35" + bytes(9))
+        return await self.execute(SYNCHRONIZE_CACHE)
 
     async def unmap(self, lba: int, blocks: int) -> Result:
-        return await self.execute(struct.pack(">B6xHx", 0x42, 24), struct.pack(">HH4xQI4x", 22, 16, lba, blocks))
+        request = build_command("UNMAP", lba=lba, blocks=blocks)
+        return await self.execute(request.cdb, request.data_out)
 
     async def extents(self, lba: int = 0) -> list[tuple[int, int, bool]]:
         """Return (first LBA, block count, is mapped) for each extent that GET LBA STATUS reports."""
-        data = await self.query(struct.pack(">BBQI2x", 0x9E, 0x12, lba, 4096))
+        data = await self.query(build_command("GET LBA STATUS", lba=lba, read=4096).cdb)
         return [(first, blocks, not status) for first, blocks, status in struct.iter_unpack(">QIB3x", data[8:])]
 
     async def blocks(self) -> int:
-        return int.from_bytes((await self.query(b"\x25" + bytes(9)))[:4]) + 1
+        return int.from_bytes((await self.query(READ_CAPACITY_10))[:4]) + 1
 
     async def serial(self) -> bytes:
-        return await self.query(b"\x12\x01\x80\0\xff\0")
+        return await self.query(build_command("INQUIRY", page_code=VpdPage.UNIT_SERIAL_NUMBER, read=255).cdb)
 
     async def groups(self) -> dict[int, int]:
         """Return the ALUA state of each target port group."""
-        data = await self.query(struct.pack(">BB4xI2x", 0xA3, 0x0A, 4096))
+        data = await self.query(build_command("REPORT TARGET PORT GROUPS", read=4096).cdb)
         return {group: state & 0xF for state, group in struct.iter_unpack(">BxH8x", data[4:])}
 
     async def reserve_out(self, action: int, key: int, action_key: int = 0) -> Result:
         """Send PERSISTENT RESERVE OUT with the type that fence_scsi uses: Write Exclusive, Registrants Only."""
-        return await self.execute(struct.pack(">BBB2xIx", 0x5F, action, 5, 24), struct.pack(">QQ8x", key, action_key))
+        return await self.execute(
+            pr_out_cdb(action, ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY), struct.pack(">QQ8x", key, action_key)
+        )
 
     async def keys(self) -> list[int]:
-        data = await self.query(struct.pack(">B6xHx", 0x5E, 4096))
+        data = await self.query(pr_in_cdb(PrInAction.READ_KEYS, 4096))
         return sorted(key for (key,) in struct.iter_unpack(">Q", data[8:]))

@@ -12,19 +12,21 @@ from typing import Any, NamedTuple
 
 from initiator_shim.device import Device
 from initiator_shim.initiator.session_errors import SessionError
+from initiator_shim.named_commands import build_command
 from initiator_shim.resource_agent.linux import LinuxDisk, MultipathMap
 from initiator_shim.resource_agent.ownership import DiskError, DiskReserved, NoSession
 from scripts.harness.managed_sites import run_module
+from storage_model.standards.scsi_pages import VpdPage
 from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.arrays import Program
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import READ_CAPACITY_10
 from tests.support.quorum_sites import QUORUM_LUN, QuorumHost
 
 AGENT = "initiator_shim.resource_agent"
 CHALLENGE = f"{AGENT}.challenge"
 WAIT_SECONDS = 45.0
-_INQUIRY_83H = bytes.fromhex("12 01 83 0400 00")
-_READ_CAPACITY_10 = b"\x25" + bytes(9)
+_INQUIRY_83H = build_command("INQUIRY", page_code=VpdPage.DEVICE_IDENTIFICATION, read=1024).cdb
 
 
 class Devices(NamedTuple):
@@ -174,7 +176,7 @@ class FakeKernel:
         self.claimed.discard(device)
 
     def _rescan(self, disk: LinuxDisk) -> None:
-        capacity = self.execute(disk, _READ_CAPACITY_10, data_in_length=8)
+        capacity = self.execute(disk, READ_CAPACITY_10, data_in_length=8)
         self.sizes[disk.path] = (int.from_bytes(capacity[:4]) + 1) * int.from_bytes(capacity[4:])
 
     def _list_holders(self, device: Path) -> list[Path]:

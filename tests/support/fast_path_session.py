@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.nexus import ITNexus
 from storage_model.standards.iscsi_pdu import DataInPdu, Pdu, ScsiCommandPdu, ScsiResponsePdu
 from storage_model.standards.iscsi_text import format_text
@@ -25,6 +26,7 @@ from target.scsi.device_server import DeviceServer
 from target.scsi.fast_path_unit import FastPathUnit
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.volumes.file_volume import FileVolume
+from tests.support.cdbs import TEST_UNIT_READY
 from tests.support.iscsi_driver import NAMES, TARGET
 from tests.support.portal_client import PortalClient
 
@@ -105,7 +107,7 @@ async def session(
     await host.logged_in(data=format_text(keys))
     host.use_digests(*digests)
     for lun in units:
-        host.send(host.command(bytes(6), lun=lun))
+        host.send(host.command(TEST_UNIT_READY, lun=lun))
         await host.receive()
     try:
         yield host
@@ -144,8 +146,8 @@ def commands(host: Host, rng: random.Random) -> list[ScsiCommandPdu]:
             return host.writes(lba, data, lun, rng.choice((0x2A, 0x8A)))
         return rng.choice(
             (
-                lambda: host.command(bytes(6), lun=lun),
-                lambda: host.command(bytes((0x12, 0, 0, 0, 36, 0)), lun=lun, length=36),
+                lambda: host.command(TEST_UNIT_READY, lun=lun),
+                lambda: host.command(build_command("INQUIRY", read=36).cdb, lun=lun, length=36),
                 lambda: host.writes(next(once), rng.randbytes(BLOCK), lun),
                 lambda: host.writes(next(once), rng.randbytes(PAGE), lun, options=0x08),
                 lambda: host.reads(2044, 8, lun),  # past the end

@@ -15,11 +15,11 @@ from storage_model.pair.protection import Protection
 from storage_model.pair.states import FenceLevel, PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut, encode_claim
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
-from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 from target.emulator.faults.proxy import CutMode, LinkProxy
 from target.testing.harness.arrays import ArrayProgram, NamedTarget
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import read_cdb, write_cdb
 from tests.support.management import manage, reattach
 
 BLOCK = 512
@@ -172,14 +172,6 @@ async def until_protected(lun: int, *arrays: ArrayUnderTest) -> None:
         return all([(await array.status(lun)).protection is Protection.PROTECTED for array in arrays])
 
     await wait_until(is_protected, within=60, what=f"the protection of LUN {lun}")
-
-
-def read_cdb(lba: int, blocks: int) -> bytes:
-    return encode_block_cdb(OperationCode.READ_10, lba, blocks)
-
-
-def write_cdb(lba: int, blocks: int) -> bytes:
-    return encode_block_cdb(OperationCode.WRITE_10, lba, blocks)
 
 
 def sense_of(outcome: ScsiOutcome) -> tuple[int, int]:

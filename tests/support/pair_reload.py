@@ -2,12 +2,12 @@
 
 import asyncio
 
+from storage_model.standards.scsi_task import ScsiStatus
 from tests.support.array_process import reload_by_signal
 from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 
 VOLUME = '[[volumes]]\nname = "later"\nlun = 7\nsize = "{}MiB"\nfile = "later.vol"\n'
 PAIR = '[[pairs]]\nname = "later"\nvolume = "later"\n'
-TASK_SET_FULL = 0x28
 NOT_READY = b"\2"
 
 
@@ -22,7 +22,7 @@ async def write(array: ArrayUnderTest, lun: int, lba: int, data: bytes) -> None:
     """Write ``data``, retrying on TASK SET FULL and NOT READY for up to 20 s, as an initiator would."""
     async with asyncio.timeout(20):
         outcome = await array.write(lun, lba, data)
-        while outcome.status == TASK_SET_FULL or outcome.sense[2:3] == NOT_READY:
+        while outcome.status == ScsiStatus.TASK_SET_FULL or outcome.sense[2:3] == NOT_READY:
             outcome = await array.write(lun, lba, data)
     assert outcome.status == 0, outcome.sense.hex()
 

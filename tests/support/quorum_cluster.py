@@ -10,8 +10,9 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
+from tests.support.cdbs import RESERVE_6
 from tests.support.hand_written_sites import HandWrittenSites
-from tests.support.shims import RESERVE_6, ShimUnderTest, shim
+from tests.support.shims import ShimUnderTest, shim
 
 DEADLINE = 1.5
 QUORUM = 0

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field
 
+from initiator_shim.named_commands import build_command
 from initiator_shim.relay.relay import Event, Relay
 from storage_model.standards.iscsi_codes import Stage
 from storage_model.standards.iscsi_pdu import (
@@ -16,7 +17,7 @@ TARGET = "iqn.2026-11.org.example:array"
 ISID = bytes.fromhex("800102030405")
 SHIM = "127.0.0.1:3261"
 ARRAY = "10.0.0.1:3260"
-RESERVE_6 = bytes((0x16,)).ljust(16, b"\0")
+RESERVE_6 = build_command("RESERVE(6)").cdb.ljust(16, b"\0")
 
 
 def wire(*pdus: EncodablePdu) -> bytes:

@@ -5,16 +5,14 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from initiator_shim.initiator.transport import IscsiSession
+from storage_model.standards.scsi_sense import SenseKey
+from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.arrays import ArrayProgram, Shim
+from tests.support.cdbs import TEST_UNIT_READY
 
-RESERVE_6 = b"\x16" + bytes(5)
-RELEASE_6 = b"\x17" + bytes(5)
-RESERVE_10 = b"\x56" + bytes(9)
-TEST_UNIT_READY = bytes(6)
-GOOD = 0x00
-CHECK_CONDITION = 0x02
-RESERVATION_CONFLICT = 0x18
-UNIT_ATTENTION = 6
+GOOD = ScsiStatus.GOOD
+CHECK_CONDITION = ScsiStatus.CHECK_CONDITION
+RESERVATION_CONFLICT = ScsiStatus.RESERVATION_CONFLICT
 PLAIN_TARGET = "iqn.2026-11.org.pairvol:plain"
 
 
@@ -39,7 +37,7 @@ class ShimUnderTest(Shim):
         session = await IscsiSession.connect(*self.address, self.iqn, initiator_name, isid, 5.0, digests=digests)
         for lun in range(len(self.urls)):
             while (outcome := await session.execute(lun, TEST_UNIT_READY)).status == CHECK_CONDITION:
-                if outcome.sense[2] & 0xF != UNIT_ATTENTION:
+                if outcome.sense[2] & 0xF != SenseKey.UNIT_ATTENTION:
                     break
         return session
 

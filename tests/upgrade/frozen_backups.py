@@ -10,7 +10,7 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from target.backup.vault.setup import init_vault
 from target.testing.harness.waiting import wait_until
 from tests.support.backups import RARELY, using
-from tests.support.hand_written_sites import write_cdb
+from tests.support.cdbs import write_cdb
 from tests.upgrade.frozen import WITNESS_PORT, FrozenVersion, installation_in, run_tar
 
 FIRST, SECOND = (b"".join(bytes([each]) * REGION_BYTES for each in fill) for fill in ((1, 2, 3, 0), (1, 4, 0, 5)))

@@ -9,10 +9,12 @@ from random import Random
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.named_commands import build_command
 from scripts.harness.managed_sites import HostAccount, ManagedSite
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.chaos.active_active.history import EMPTY, Kind, Operation
-from tests.support.hand_written_sites import BLOCK, write_cdb
+from tests.support.cdbs import read_cdb, write_cdb
+from tests.support.hand_written_sites import BLOCK
 
 BLOCKS = 16
 """Number of test blocks. Each is one 4 KiB page, so that commands take the fast path and are forwarded in batches."""
@@ -83,13 +85,13 @@ class Host:
         else:
             value = next(self._numbers)
             expected = self._seen[lba]
-            cdb = b"\x89\0" + (lba * _LOGICAL_BLOCKS).to_bytes(8, "big") + bytes((0, 0, 0, _LOGICAL_BLOCKS, 0, 0))
+            cdb = build_command("COMPARE AND WRITE", lba=lba * _LOGICAL_BLOCKS, blocks=_LOGICAL_BLOCKS).cdb
             await self._change(Kind.SWAP, lba, value, expected, cdb, _block(expected) + _block(value))
 
     async def read(self, lba: int) -> int | None:
         """Read a block and return its value, or None if the command failed. Raises SessionError."""
         began = time.monotonic()
-        cdb = b"\x28\0" + (lba * _LOGICAL_BLOCKS).to_bytes(4, "big") + bytes((0, 0, _LOGICAL_BLOCKS, 0))
+        cdb = read_cdb(lba * _LOGICAL_BLOCKS, _LOGICAL_BLOCKS)
         outcome = await self._execute(cdb, b"", _PAGE)
         if outcome.status != ScsiStatus.GOOD:
             return None

@@ -21,7 +21,7 @@ from tests.chaos.pairs.ownership_history import OwnershipHistory
 from tests.chaos.pairs.stage import ARRAY, Stage
 from tests.chaos.pairs.volumes import DATA, QUORUM, SITES, VOLUMES
 from tests.chaos.pairs.writers import COMMAND_SECONDS, Initiator, VolumeUnderTest, Writer, reattach_if_needed
-from tests.simulation.clients import FLUSH
+from tests.support.cdbs import SYNCHRONIZE_CACHE
 
 _UNARMED_SECONDS = (0.0, 0.15)
 _BEFORE_SECONDS = (0.1, 0.5)
@@ -206,7 +206,7 @@ class Campaign:
             for site in self._stage.sites.values():
                 if (await site.status(volume.pair)).role is PairRole.P_VOL:
                     outcome = await execute_with_ua_retry(
-                        site.operator, volume.pair.lun, FLUSH, b"", 0, COMMAND_SECONDS
+                        site.operator, volume.pair.lun, SYNCHRONIZE_CACHE, b"", 0, COMMAND_SECONDS
                     )
                     await reattach_if_needed(site.operator, site.array.state, outcome)
                     reserved = volume.pair is QUORUM and outcome.status == ScsiStatus.RESERVATION_CONFLICT

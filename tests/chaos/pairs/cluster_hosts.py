@@ -12,7 +12,7 @@ from tests.chaos.pairs.journal import Journal
 from tests.chaos.pairs.ownership_history import Answer, OwnershipHistory, Request
 from tests.chaos.pairs.volumes import QUORUM
 from tests.chaos.pairs.writers import COMMAND_SECONDS, Initiator, VolumeUnderTest, refused_untouched
-from tests.simulation.clients import RELEASE, RESERVE
+from tests.support.cdbs import RELEASE_6, RESERVE_6
 
 _THINK_SECONDS = 0.02
 _BLOCKS_EACH = 8
@@ -124,13 +124,13 @@ class ClusterHost:
 
     async def _reserve(self) -> None:
         self._owner = False
-        status = await self._ask(Request.RESERVE, RESERVE)
+        status = await self._ask(Request.RESERVE, RESERVE_6)
         self._owner = status == ScsiStatus.GOOD
         self._journal.counts["RESERVE GOOD" if self._owner else "RESERVE refused"] += 1
 
     async def _release(self) -> None:
         self._owner = False
-        await self._ask(Request.RELEASE, RELEASE)
+        await self._ask(Request.RELEASE, RELEASE_6)
         self._journal.counts["RELEASE"] += 1
 
     async def _write(self) -> None:

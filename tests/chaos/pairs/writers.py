@@ -13,7 +13,8 @@ from storage_model.standards.scsi_task import ScsiStatus
 from tests.chaos.pairs.blocks import VolumeBlocks, encode
 from tests.chaos.pairs.journal import Journal
 from tests.chaos.pairs.volumes import BLOCK, SITES, PairedVolume
-from tests.simulation.clients import Client, read_cdb, write_cdb
+from tests.simulation.clients import Client
+from tests.support.cdbs import read_cdb, write_cdb
 from tests.support.management import reattach
 
 COMMAND_SECONDS = 5.0

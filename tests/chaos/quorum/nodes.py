@@ -29,9 +29,10 @@ from storage_model.standards.scsi_persistent_reservation import BasicParameters
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from tests.chaos.active_active.history import EMPTY, Kind, Operation
 from tests.chaos.quorum.history import ClusterHistory, Success
-from tests.simulation.clients import RELEASE, RESERVE, Client, read_cdb, reserve_in_cdb, reserve_out_cdb, write_cdb
+from tests.simulation.clients import Client
 from tests.simulation.disks import number_of, numbered
 from tests.simulation.multipath import Verdict, judge
+from tests.support.cdbs import RELEASE_6, RESERVE_6, pr_in_cdb, pr_out_cdb, read_cdb, write_cdb
 
 QUORUM_LUN = 0
 _DATA_REGIONS = 3
@@ -142,7 +143,7 @@ class Node:
     async def _reserve(self) -> bool:
         began = time.monotonic()
         try:
-            await self._send(self._near, QUORUM_LUN, RESERVE)
+            await self._send(self._near, QUORUM_LUN, RESERVE_6)
         except DiskError:
             self._history.end_tenure(self.name)
             self._cluster.counts["RESERVE failed"] += 1
@@ -175,7 +176,7 @@ class Node:
     async def _release(self) -> None:
         self._history.end_tenure(self.name)
         with suppress(DiskError):
-            await self._send(self._near, QUORUM_LUN, RELEASE)
+            await self._send(self._near, QUORUM_LUN, RELEASE_6)
 
     async def _defend(self) -> None:
         """Renew the quorum disk until the service ends, or until the node has neither renewed nor written for long."""
@@ -223,7 +224,7 @@ class Node:
                 await self._reserve_out(self._far, lun, PrOutAction.REGISTER_AND_IGNORE_EXISTING_KEY, 0, key)
             paths.append(self._far)
 
-        cdb = reserve_in_cdb(PrInAction.READ_KEYS, _KEY_LIST_BYTES)
+        cdb = pr_in_cdb(PrInAction.READ_KEYS, _KEY_LIST_BYTES)
         listed = await self._send(self._near, lun, cdb, length=_KEY_LIST_BYTES)
         keys = {int.from_bytes(listed[at : at + 8]) for at in range(8, len(listed), 8)}
         for other in sorted(keys - {key}):
@@ -236,7 +237,7 @@ class Node:
 
     async def _reserve_out(self, path: Client, lun: int, action: PrOutAction, key: int, action_key: int) -> None:
         data = BasicParameters(key, action_key, aptpl=True).encode()
-        cdb = reserve_out_cdb(action, ReservationType.WRITE_EXCLUSIVE_ALL_REGISTRANTS, len(data))
+        cdb = pr_out_cdb(action, ReservationType.WRITE_EXCLUSIVE_ALL_REGISTRANTS, len(data))
         await self._send(path, lun, cdb, data)
 
     async def _work(self, lun: int, paths: list[Client], acquisition: Success) -> None:

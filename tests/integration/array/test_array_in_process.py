@@ -9,10 +9,12 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import PairState
+from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
@@ -27,6 +29,7 @@ from target.testing.harness.waiting import wait_until
 from target.volumes.file_system import PageCache
 from target.volumes.file_volume import FileVolume
 from tests.support.array_reload import reload_array, started_array
+from tests.support.cdbs import pr_out_cdb
 from tests.support.configuration import parse_config
 
 ARRAY = """
@@ -171,7 +174,7 @@ def _raise_eio(descriptor: int) -> None:
 async def sanitize(array: Array, lun: int) -> None:
     """Start a SANITIZE overwrite, which takes a minute at the configured background rate."""
     data = Overwrite(b"\xaa").encode()
-    cdb = bytes((0x48, 0x81, 0, 0, 0, 0, 0, 0, len(data), 0))
+    cdb = build_command("SANITIZE/OVERWRITE", immed=True, parameter_list_length=len(data)).cdb
     outcome = await array.server.execute(ScsiTask(NEXUS, lun, 1, cdb.ljust(16, b"\0"), data))
     assert outcome.status is ScsiStatus.GOOD
 
@@ -236,7 +239,7 @@ async def test_replica_is_busy_during_a_running_or_failed_sanitize(tmp_path: Pat
 
 async def test_aptpl_registrations_follow_the_backing_store(tmp_path: Path) -> None:
     """SPC-4 5.13.5: APTPL state belongs to the logical unit, regardless of its name and path."""
-    register = b"\x5f\x00\0\0\0\0\0\0\x18".ljust(16, b"\0")
+    register = pr_out_cdb(PrOutAction.REGISTER).ljust(16, b"\0")
     data = bytes(8) + bytes(7) + b"\x0a" + bytes(4) + b"\x01\0\0\0"
 
     async def registrations(volume: str, *, make: bool = False) -> int:

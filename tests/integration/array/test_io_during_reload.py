@@ -8,10 +8,12 @@ import aiomqtt
 import pytest
 
 from initiator_shim.control_session import ControlSession
+from initiator_shim.named_commands import build_command
 from scripts.harness.broker import start_broker
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.options.address import ISCSI_PORT, split_address
+from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
 from target.array import served_volume
@@ -22,6 +24,7 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome, TaskResult
 from target.testing.harness.waiting import wait_until
 from target.volumes.file_volume import FileVolume
 from tests.support.array_reload import reload_array, started_array
+from tests.support.cdbs import pr_out_cdb, write_cdb
 from tests.support.configuration import parse_config
 
 ARRAY = """
@@ -41,8 +44,7 @@ size = "{1}MiB"
 """
 PAIR = '[[pairs]]\nname = "p"\nvolume = "v0"\n'
 NEXUS = ITNexus("iqn.2026-11.org.example:a", b"\x80\0\0\0\0\x01")
-REGISTER = bytes.fromhex("5f06 0000000000 0018 00")
-WRITE = bytes.fromhex("2a00 00000000 00 0001 00")
+REGISTER = pr_out_cdb(PrOutAction.REGISTER_AND_IGNORE_EXISTING_KEY)
 
 
 def config(directory: Path, size: int, *sections: str) -> ArrayConfig:
@@ -129,7 +131,7 @@ async def test_pair_is_added_only_after_in_flight_writes_complete(
     await register(array)  # clears the unit attention
     await register(array, key=0)
     unit = array.units[0]
-    writing = asyncio.create_task(array.server.execute(ScsiTask(NEXUS, 0, 2, WRITE, bytes(512), 0)))
+    writing = asyncio.create_task(array.server.execute(ScsiTask(NEXUS, 0, 2, write_cdb(0), bytes(512), 0)))
     await wait_until(lambda: bool(unit.tasks.all()), what="the write in flight")
     try:
         with pytest.raises(UserError, match="LUN 0: timed out waiting for commands in flight"):
@@ -185,14 +187,16 @@ async def test_adding_a_pair_changes_neither_the_commands_nor_the_limits(array: 
     server = array.server
     unit = array.units[0]
     unit.unit_attentions.take(NEXUS)
-    pages = [f"1201{page}100000" for page in ("00", "80", "83", "86", "8f", "b0", "b1", "b2")]
+    pages = 0x00, 0x80, 0x83, 0x86, 0x8F, 0xB0, 0xB1, 0xB2
+    commands = [build_command("REPORT SUPPORTED OPERATION CODES", read=4096)]
+    commands += [build_command("INQUIRY", page_code=page, read=4096) for page in pages]
 
     async def describe() -> list[bytes]:
-        tasks = (ScsiTask(NEXUS, 0, 1, bytes.fromhex(cdb), b"", 4096) for cdb in ("a30c0000000000001000 0000", *pages))
+        tasks = (ScsiTask(NEXUS, 0, 1, *command) for command in commands)
         return [bytes((await server.execute(task)).data_in) for task in tasks]
 
     before = await describe()
     await reload_array(array, config(tmp_path, 2, PAIR))
     assert unit.unit_attentions.take(NEXUS) is None and await describe() == before and before[0]
-    write_atomic = bytes.fromhex("9c00 0000000000000000 0000 0008 0000")
+    write_atomic = build_command("WRITE ATOMIC(16)", blocks=8).cdb
     assert (await server.execute(ScsiTask(NEXUS, 0, 1, write_atomic, bytes(4096)))).status == ScsiStatus.GOOD

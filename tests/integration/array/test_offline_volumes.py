@@ -4,12 +4,15 @@ from pathlib import Path
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from initiator_shim.pair_client import PairCommandFailed
 from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import HostService, StatusFlag
+from storage_model.standards.scsi_pages import VpdPage
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import TEST_UNIT_READY
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of
 from tests.support.pair_reload import reload
 
@@ -19,7 +22,10 @@ RECORD = b"precious".ljust(BLOCK, b".")
 
 async def describe(array: ArrayUnderTest, lun: int) -> tuple[bytes, ...]:
     """Return the serial number page and the capacity of a LUN."""
-    cdbs = bytes.fromhex("12018000ff00"), bytes.fromhex("9e100000000000000000000000200000")
+    cdbs = (
+        build_command("INQUIRY", page_code=VpdPage.UNIT_SERIAL_NUMBER, read=255).cdb,
+        build_command("READ CAPACITY(16)", read=32).cdb,
+    )
     return tuple([bytes((await array.execute(lun, cdb, b"", 255)).data_in) for cdb in cdbs])
 
 
@@ -41,7 +47,7 @@ async def test_array_starts_without_lost_volumes_and_a_reload_adds_their_replace
         await arrays.mirroring(2)
         assert "not reloaded" not in await reload(b)
         for lun, file in enumerate(files):
-            assert sense_of(await b.read(lun, 7)) == sense_of(await b.execute(lun, bytes(6))) == NEEDS_OPERATOR
+            assert sense_of(await b.read(lun, 7)) == sense_of(await b.execute(lun, TEST_UNIT_READY)) == NEEDS_OPERATOR
             assert await describe(b, lun) == before[lun] and not file.exists()
         assert (await b.status(0)).host_service is HostService.OFFLINE
         with pytest.raises(PairCommandFailed) as refused:

@@ -11,17 +11,18 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
+from initiator_shim.named_commands import build_command
+from storage_model.standards.scsi_pages import VpdPage
 from target.testing.harness.waiting import wait_until
 from tests.support.array_process import HOST, running_array
 from tests.support.array_reload import ARRAY, VOLUME, Served
+from tests.support.cdbs import RESERVE_6, TEST_UNIT_READY, read_cdb, write_cdb
 from tests.support.management import reattach
 
 MIB = 1 << 20
 OTHER = VOLUME.format(1, 1).replace("v1", "other")
-WRITE = bytes.fromhex("2a00 00000000 00 0001 00")
-RESERVE = bytes.fromhex("160000000000")
-DEVICE_IDENTIFICATION = bytes.fromhex("1201 83 00ff 00")
-READ_LAST_OF_2_MIB = bytes.fromhex("2800 00000fff 00 0001 00")
+DEVICE_IDENTIFICATION = build_command("INQUIRY", page_code=VpdPage.DEVICE_IDENTIFICATION, read=255).cdb
+READ_LAST_OF_2_MIB = read_cdb(4095)
 
 
 @pytest.fixture
@@ -30,7 +31,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
     config.write_text(ARRAY + VOLUME.format(0, 1) + VOLUME.format(1, 1))
     async with running_array(tmp_path, "--config", str(config), "--state-dir", str(tmp_path)) as array:
         session = await array.connect()
-        await session.execute(1, bytes(6))
+        await session.execute(1, TEST_UNIT_READY)
         yield Served(array, config, session)
         await session.logout()
 
@@ -63,8 +64,8 @@ async def test_added_volume_raises_unit_attentions_and_is_served(served: Served)
 
 
 async def test_removed_and_added_volume_keeps_its_data(served: Served) -> None:
-    write = bytes.fromhex("2a00 00000003 00 0001 00")
-    read = bytes.fromhex("2800 00000003 00 0001 00")
+    write = write_cdb(3)
+    read = read_cdb(3)
     assert (await served.session.execute(1, write, b"k" * 512)).status == 0
     assert "configuration reloaded" in await served.reload(VOLUME.format(0, 1))
     assert [await served.sense(lun) for lun in (0, 1)] == ["6 3f0e", "5 2500"]
@@ -89,18 +90,18 @@ async def test_adding_a_known_volume_fails_if_its_file_is_missing(served: Served
 
 
 async def test_reassigned_lun_rejects_io_until_the_host_is_reattached(served: Served, tmp_path: Path) -> None:
-    assert (await served.session.execute(1, WRITE, b"a" * 512)).status == 0
+    assert (await served.session.execute(1, write_cdb(0), b"a" * 512)).status == 0
     assert "configuration reloaded" in await served.reload(VOLUME.format(0, 1), OTHER)
     assert [await served.sense(0) for _ in range(2)] == ["6 3f0e", ""]
     for _ in range(8):
-        assert (await served.session.execute(1, WRITE, b"a" * 512)).sense[12:14] == b"\x25\0"
+        assert (await served.session.execute(1, write_cdb(0), b"a" * 512)).sense[12:14] == b"\x25\0"
     assert b"a" not in (tmp_path / "other.img").read_bytes()
     assert "LUN 1: the WWID changed since" in served.array.log
     await served.session.execute(1, DEVICE_IDENTIFICATION, data_in_length=255)
     assert await served.sense(1) == "5 2500"
     await reattach(tmp_path, HOST)
     assert [await served.sense(1) for _ in range(2)] == ["6 2900", ""]
-    assert (await served.session.execute(1, WRITE, b"b" * 512)).status == 0
+    assert (await served.session.execute(1, write_cdb(0), b"b" * 512)).status == 0
 
 
 async def test_reassigned_lun_rejects_io_after_a_new_login(served: Served) -> None:
@@ -118,7 +119,7 @@ async def test_lun_reassigned_across_a_restart_rejects_io(tmp_path: Path, number
     arguments = "--config", str(config), "--state-dir", str(tmp_path)
     async with running_array(tmp_path, *arguments) as array:
         session = await array.connect()
-        assert await session.execute(1, bytes(6))
+        assert await session.execute(1, TEST_UNIT_READY)
         await wait_until(lambda: _disks_known(tmp_path) == 2, what="the persisted LUN mapping")
         os.kill(array.process.pid, number)
         await wait_until(lambda: not array.process.running, what="the array's end")
@@ -126,8 +127,8 @@ async def test_lun_reassigned_across_a_restart_rejects_io(tmp_path: Path, number
     async with running_array(tmp_path, *arguments) as array:
         session = await array.connect()
         for _ in range(8):
-            assert (await session.execute(1, WRITE, b"a" * 512)).sense[12:14] == b"\x25\0"
-        assert (await session.execute(0, WRITE, b"a" * 512)).status == 0
+            assert (await session.execute(1, write_cdb(0), b"a" * 512)).sense[12:14] == b"\x25\0"
+        assert (await session.execute(0, write_cdb(0), b"a" * 512)).status == 0
         await session.logout()
 
 
@@ -137,7 +138,7 @@ async def test_host_that_has_logged_out_just_before_a_crash_is_admitted_to_anoth
     arguments = "--config", str(config), "--state-dir", str(tmp_path)
     async with running_array(tmp_path, *arguments) as array:
         session = await array.connect()
-        assert await session.execute(1, bytes(6))
+        assert await session.execute(1, TEST_UNIT_READY)
         await wait_until(lambda: _disks_known(tmp_path) == 2, what="the persisted LUN mapping", interval=0.001)
         await session.logout()
         os.kill(array.process.pid, signal.SIGKILL)
@@ -145,7 +146,7 @@ async def test_host_that_has_logged_out_just_before_a_crash_is_admitted_to_anoth
     config.write_text(ARRAY + VOLUME.format(0, 1) + OTHER)
     async with running_array(tmp_path, *arguments) as array:
         session = await array.connect()
-        assert (await execute_with_ua_retry(session, 1, WRITE, b"a" * 512, 0, 10.0)).status == 0
+        assert (await execute_with_ua_retry(session, 1, write_cdb(0), b"a" * 512, 0, 10.0)).status == 0
         await session.logout()
 
 
@@ -170,7 +171,7 @@ async def test_access_change_that_revokes_nothing_keeps_the_session(served: Serv
     first = f'[[access]]\naddresses = ["127.0.0.0/8"]\ninitiator = "{HOST}"\nluns = [0]\n'
     assert "configuration reloaded" in await served.reload(volumes, first)
     assert await served.sense(0) == "6 3f0e"  # access to LUN 1 was revoked
-    assert (await served.session.execute(0, RESERVE)).status == 0
+    assert (await served.session.execute(0, RESERVE_6)).status == 0
     assert "configuration reloaded" in await served.reload(volumes, "[[access]]\n" + rules.format(HOST))
     assert await served.sense(0) == ("" if "luns = [0]" in rules else "6 3f0e")
     assert await served.sense(0) == ""

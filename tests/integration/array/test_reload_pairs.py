@@ -6,22 +6,24 @@ from pathlib import Path
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from initiator_shim.pair_client import PairCommandFailed
 from scripts.harness.configuration import PairSpec
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import FenceLevel, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
+from storage_model.standards.scsi_pages import VpdPage
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import READ_CAPACITY_10, TEST_UNIT_READY
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload, write
 
-SERIAL_NUMBER = bytes.fromhex("1201 80 00ff 00")
+SERIAL_NUMBER = build_command("INQUIRY", page_code=VpdPage.UNIT_SERIAL_NUMBER, read=255).cdb
 """INQUIRY for the Unit Serial Number VPD page, by which hosts identify the disk."""
-CAPACITY = b"\x25" + bytes(9)
 
 
 async def capacity(array: ArrayUnderTest, lun: int = 7) -> int:
-    return (int.from_bytes((await array.execute(lun, CAPACITY, b"", 8)).data_in[:4]) + 1) * BLOCK
+    return (int.from_bytes((await array.execute(lun, READ_CAPACITY_10, b"", 8)).data_in[:4]) + 1) * BLOCK
 
 
 async def until_capacity(arrays: HandWrittenSites, size_bytes: int, lun: int = 7) -> None:
@@ -182,7 +184,7 @@ async def test_a_reload_that_fails_leaves_the_pairs_as_they_were(arrays: HandWri
     (a.state / "new.bitmap").mkdir()
     new = VOLUME.format(2).replace("later", "new").replace("7", "8") + PAIR.replace("later", "new")
     assert "new.bitmap: Is a directory" in await reload(a, VOLUME.format(4), PAIR, new)
-    assert (await a.execute(8, bytes(6))).status == 2
+    assert (await a.execute(8, TEST_UNIT_READY)).status == 2
     await both_linked(arrays)
     await a.control(7, PairOut.CREATE)  # the sizes still match, because no volume has grown
     await b.until(7, PairState.PAIR)

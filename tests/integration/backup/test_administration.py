@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.errors import UserError
 from target.testing.harness.waiting import wait_until
 from tests.matrix.installation import run_tool
@@ -73,7 +74,7 @@ async def test_sanitize_reaches_the_next_point_and_no_earlier_one(installation: 
     data = await read_all(berlin, "own")
     first = await installation.add_backup("own")
     async with using(berlin, "own") as execute:
-        await execute(bytes.fromhex("48 02 0000000000 0000 00"), b"", 0)
+        await execute(build_command("SANITIZE/BLOCK ERASE").cdb, b"", 0)
     await berlin.manage("backup run", name="own")
     await berlin.manage("backup restore", name="own", new_name="new")
     await berlin.manage("backup restore", name="own", point=first["point"], force=True)

@@ -1,13 +1,13 @@
 """Backups, restores and promotions, on array processes."""
 
 import re
-import struct
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.errors import UserError
 from storage_model.options.token import VaultToken
@@ -48,7 +48,7 @@ async def test_only_changes_are_sent_and_each_point_is_restored_as_new_volumes(i
     first = await installation.add_backup()
     await scribble(paris, "log", REGION_BYTES - 512, 1024)
     async with using(berlin, "db") as execute:
-        await execute(struct.pack(">B6xHx", 0x42, 24), struct.pack(">HH4xQI4x", 22, 16, 128, 512), 0)
+        await execute(*build_command("UNMAP", lba=128, blocks=512))
     second = await berlin.manage("backup run", name="shop")
     assert (first["sent_bytes"], second["sent_bytes"]) == (20 * REGION_BYTES, 2 * REGION_BYTES)
     await wait_for_snapshots(berlin)

@@ -16,6 +16,7 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from storage_model.pair.states import PairRole
+from storage_model.standards.scsi_cdb import PrOutAction
 from target.api.health_report import Health, Kind
 from target.api.protocol import JsonObject
 from target.catalog.catalog import Removal
@@ -23,7 +24,7 @@ from target.catalog.versions import CatalogVersion
 from target.configuration.volumes import Pending
 from target.testing.harness.processes import ChildProcess
 from target.testing.harness.waiting import wait_until
-from tests.support.hand_written_sites import write_cdb
+from tests.support.cdbs import pr_out_cdb, write_cdb
 from tests.support.health_waits import has_finding, has_text, is_healthy, wait_for_health
 from tests.support.site_records import store_pending
 
@@ -405,7 +406,7 @@ async def test_local_volume_is_replicated_only_without_live_registrants_and_with
     lun = (await paris.manage("volume add", name="mail", size="1MiB"))["lun"]
     await paris.manage("host add", name=HOST, volumes=["mail"], chap=False)
     session = await IscsiSession.connect(*paris.address, paris.iqn, HOST)
-    register = bytes.fromhex("5f 06 00 0000 00000018 00")
+    register = pr_out_cdb(PrOutAction.REGISTER_AND_IGNORE_EXISTING_KEY)
     key = (7).to_bytes(16) + bytes.fromhex("00000000 01000000")
     assert (await execute_with_ua_retry(session, lun, register, key, 0, TIMEOUT_SECONDS)).status == 0
     with pytest.raises(UserError, match=f"reserved or registered by {HOST}"):

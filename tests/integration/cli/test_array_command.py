@@ -33,12 +33,9 @@ from tests.support.array_command import (
     run,
 )
 from tests.support.array_process import HOST, STOP_SECONDS, ArrayProcess, running_array
+from tests.support.cdbs import READ_CAPACITY_10, TEST_UNIT_READY, read_cdb, write_cdb
 from tests.support.configuration import parse_config
-from tests.support.hand_written_sites import write_cdb
 from tests.support.raw_initiator import RawInitiator
-
-READ_CAPACITY_10 = b"\x25" + bytes(9)
-
 
 Refused = Callable[[Sequence[str], Sequence[str]], None]
 
@@ -120,7 +117,7 @@ async def test_volume_in_a_sparse_file_keeps_its_data(tmp_path: Path) -> None:
     assert file.read_bytes()[3 * 4096 : 4 * 4096] == b"kept" * 1024
     async with running_array(tmp_path, *arguments) as array:
         session = await array.connect()
-        outcome = await session.execute(0, b"\x28\0\0\0\0\x03\0\0\x01\0", b"", 4096)
+        outcome = await session.execute(0, read_cdb(3), b"", 4096)
         assert outcome.data_in == b"kept" * 1024
         await session.logout()
 
@@ -182,7 +179,7 @@ async def test_signal_stops_the_array_with_writes_in_flight(number: signal.Signa
 async def test_signal_stops_the_array_while_an_initiator_is_not_reading(tmp_path: Path) -> None:
     async with running_array(tmp_path) as array, RawInitiator.connection(array.address) as initiator:
         await initiator.log_in(array.iqn)
-        read = ScsiCommandPdu(read=True, lun=lun_to_bytes(0), cdb=b"\x28\0\0\0\0\0\0\x20\0\0" + bytes(6))
+        read = ScsiCommandPdu(read=True, lun=lun_to_bytes(0), cdb=read_cdb(0, 8192).ljust(16, b"\0"))
         for _ in range(32):  # 4 MiB each, which exceeds the socket buffers
             initiator.command(read, expected_data_transfer_length=4 << 20)
         await initiator.receive()
@@ -490,11 +487,11 @@ async def test_fault_selects_the_volume_by_name_before_lun(tmp_path: Path) -> No
     async with running_array(tmp_path, *ANY, *volumes, "--allow-faults") as array:
         session = await array.connect()
         for lun in range(3):
-            await session.execute(lun, bytes(6))  # a unit attention
+            await session.execute(lun, TEST_UNIT_READY)  # a unit attention
         for name in ("log", "0"):
             assert (await cli(array, "fault", name, "busy,on=TEST UNIT READY")).returncode == 0
         assert (await cli(array, "fault", "db", "busy,on=TEST UNIT READY", "--dry-run")).returncode == 0
-        statuses = [(await session.execute(lun, bytes(6))).status for lun in range(3)]
+        statuses = [(await session.execute(lun, TEST_UNIT_READY)).status for lun in range(3)]
         assert [status == ScsiStatus.BUSY for status in statuses] == [False, True, True]
         assert json.loads((await cli(array, "fault", "log", "--json")).stdout)["hits"] == [1]
         unknown = await cli(array, "fault", "logs", "busy")

@@ -12,10 +12,12 @@ from pathlib import Path
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
+from storage_model.standards.scsi_pages import VpdPage
 from target.cli.main import main
 from target.command_line import connection
 from target.testing.harness.processes import ROOT, free_port
@@ -401,7 +403,7 @@ async def test_losses_of_resync_and_delete_are_planned_and_need_force(tmp_path: 
         await arrays.create()
         await a.control(0, PairOut.SPLIT, PairOption.S_VOL_WRITABLE)
         host = await b.connect("iqn.2026-11.org.example:backup")
-        await host.execute(0, bytes.fromhex("120183004000"), data_in_length=64)
+        await host.execute(0, *build_command("INQUIRY", page_code=VpdPage.DEVICE_IDENTIFICATION, read=64))
         assert (await b.write(0, 0, b"b" * 512)).status == 0
         for verb, kind, loss in (
             (("pairresync",), "data", "the writes to data0 that only array 30096 has are discarded"),

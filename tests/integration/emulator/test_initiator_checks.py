@@ -141,7 +141,7 @@ def test_scan_of_a_scsi_2_target_may_have_the_lun_in_the_cdb(iscsi_array: IscsiA
 
 def test_reply_at_one_site_may_be_trusted_at_the_other(active_active_pair: ActiveActivePair) -> None:
     active_active_pair.a.reply("READ CAPACITY(10)", data=bytes.fromhex("001fffff 00000200"))
-    assert active_active_pair.a.device().send("25" + "00" * 9, read=8).is_good
+    assert active_active_pair.a.device().send("READ CAPACITY(10)").is_good
     assert active_active_pair.b.device().send("READ(6)", lba=0x1FFFFF).sense == "5/21/00"
     assert active_active_pair.b.violations == []
 

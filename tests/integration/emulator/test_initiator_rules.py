@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from initiator_shim.device import Rewrite
+from initiator_shim.named_commands import build_command
 from pairvol.testing import ArrayFactory, Device, IscsiArray, SessionError, TaskFunction, VpdPage
 from storage_model.standards import iscsi_pdu as pdus
 from storage_model.standards.iscsi_pdu import DataOutPdu, LoginRequestPdu, NopOutPdu, Pdu, ScsiCommandPdu
@@ -114,7 +115,7 @@ def send_vendor_key_in_discovery(pdu: Pdu) -> Any:
 
 
 def retry_with_another_cdb(pdu: ScsiCommandPdu) -> list[Pdu]:
-    return [pdu, replace(pdu, cdb=bytes.fromhex("1e").ljust(16, b"\0"))]
+    return [pdu, replace(pdu, cdb=build_command("PREVENT ALLOW MEDIUM REMOVAL").cdb.ljust(16, b"\0"))]
 
 
 def reuse_tag_during_reset(pdu: ScsiCommandPdu) -> bytes:

@@ -182,8 +182,8 @@ def test_token_is_required_and_admits_any_host_name(monkeypatch: pytest.MonkeyPa
 
 
 def connect(url: str) -> Device:
-    disk = Device(url, "iqn.2026-11.org.pairvol:host", clear_unit_attention=False)
-    disk.block_size = 512  # a READ CAPACITY would get the errors that the tests expect
+    # Without the block size, a READ CAPACITY would get the errors that the tests expect.
+    disk = Device(url, "iqn.2026-11.org.pairvol:host", clear_unit_attention=False, block_size=512)
     disk.send("TEST UNIT READY")  # takes the power-on unit attention
     return disk
 

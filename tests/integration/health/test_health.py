@@ -15,8 +15,9 @@ from scripts.harness.managed_sites import ManagedSite
 from scripts.harness.witness import WitnessProcess
 from target.testing.harness.processes import free_port, running
 from tests.support.array_process import running_array
+from tests.support.cdbs import TEST_UNIT_READY, write_cdb
 from tests.support.cli import cli
-from tests.support.hand_written_sites import HandWrittenSites, write_cdb
+from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.health_waits import wait_for_output
 from tests.support.link_certificates import Authority
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
@@ -97,7 +98,7 @@ async def test_full_and_frozen_file_system_is_reported(
         os.posix_fallocate(filler.fileno(), 0, (space.f_bavail - space.f_blocks // 50) * space.f_frsize)
     async with running_array(tmp_path, "--portal", "127.0.0.1:0", "--volume", f"1GiB,file={disk}/db.img") as array:
         session = await array.connect()
-        await session.execute(0, bytes(6))  # a unit attention
+        await session.execute(0, TEST_UNIT_READY)  # a unit attention
         with frozen(require_tool("fsfreeze"), disk):
             write = asyncio.create_task(session.execute(0, write_cdb(0, 8), PAGE, timeout=120))
             await until_health(array.address[1], 1, "disk I/O is stalled", f"{disk} has only .* free")

@@ -18,6 +18,7 @@ from target.scsi.unit.task import ScsiTask
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.array_reload import started_array
+from tests.support.cdbs import TEST_UNIT_READY
 from tests.support.configuration import parse_config
 from tests.support.management import connect_admin
 
@@ -50,7 +51,7 @@ def get_peer_facts(array: Array) -> bytes:
 
 async def use_volume(array: Array) -> None:
     array.server.nexus_established(NODE)
-    await array.server.execute(ScsiTask(NODE, 0, 1, bytes(6), b"", 0))
+    await array.server.execute(ScsiTask(NODE, 0, 1, TEST_UNIT_READY, b"", 0))
 
 
 async def until_findings(array: Array, *expected: tuple[Kind, str]) -> None:

@@ -12,21 +12,23 @@ from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import TIMEOUT_SECONDS
 from storage_model.pair.states import PairRole
+from storage_model.reservations.persistent import ReservationType
+from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
-from tests.support.hand_written_sites import BLOCK, read_cdb, write_cdb
+from tests.support.cdbs import RELEASE_6, RESERVE_6, pr_out_cdb, read_cdb, write_cdb
+from tests.support.hand_written_sites import BLOCK
 from tests.support.health_waits import format_report, has_text, wait_for_health, wait_for_output
 from tests.support.pages import page
 from tests.support.quorum_sites import QUORUM_LUN, QuorumSites, quorum_sites, send
-from tests.support.shims import RELEASE_6, RESERVE_6
 
 DATA_LUN = 1
 LOGS_LUN = 2
 GROUP = "--group cluster"
 OTHER_SITE = {"berlin": "paris", "paris": "berlin"}
 NODE2_AT_RISK = "AT RISK: quorum: node2 cannot take over"
-_REGISTER_AND_IGNORE = bytes.fromhex("5f 06 00 00 00 00 00 00 18 00")
-_RESERVE_FOR_ALL_REGISTRANTS = bytes.fromhex("5f 01 07 00 00 00 00 00 18 00")
-_CLEAR = bytes.fromhex("5f 03 00 00 00 00 00 00 18 00")
+_REGISTER_AND_IGNORE = pr_out_cdb(PrOutAction.REGISTER_AND_IGNORE_EXISTING_KEY)
+_RESERVE_FOR_ALL_REGISTRANTS = pr_out_cdb(PrOutAction.RESERVE, ReservationType.WRITE_EXCLUSIVE_ALL_REGISTRANTS)
+_CLEAR = pr_out_cdb(PrOutAction.CLEAR)
 
 
 @pytest.fixture

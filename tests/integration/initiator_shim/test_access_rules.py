@@ -6,10 +6,10 @@ import pytest
 
 from scripts.harness.configuration import section
 from storage_model.standards.scsi_task import ScsiStatus
+from tests.support.cdbs import RESERVE_6
 from tests.support.hand_written_sites import OPERATOR
 from tests.support.management import manage
 from tests.support.quorum_cluster import QUORUM, cluster
-from tests.support.shims import RESERVE_6
 
 
 @pytest.mark.slow

@@ -14,11 +14,12 @@ from initiator_shim.resource_agent.linux import LinuxDisk
 from initiator_shim.resource_agent.ocf import ExitStatus
 from initiator_shim.resource_agent.ownership import DiskReserved
 from initiator_shim.resource_agent.state import STOP_SECONDS, StateFile, Tenure, is_locked
+from storage_model.reservations.persistent import ReservationType
+from storage_model.standards.scsi_cdb import PrOutAction
 from target.testing.harness.waiting import wait_until
-from tests.support.cdbs import write_cdb
+from tests.support.cdbs import RELEASE_6, RESERVE_6, pr_out_cdb, write_cdb
 from tests.support.fake_kernel import CHALLENGE, DATA, QUORUM, WAIT_SECONDS, Devices, FakeKernel, running_kernel
 from tests.support.quorum_sites import QuorumSites, quorum_sites
-from tests.support.shims import RELEASE_6, RESERVE_6
 
 OK = ExitStatus.SUCCESS
 FAILED = ExitStatus.ERR_GENERIC
@@ -26,8 +27,8 @@ LOGS_LUN = 2
 LOGS = Devices.of(LOGS_LUN)
 PARTITION = Path("/dev/mapper/data-part1")
 LOGICAL_VOLUME = Path("/dev/mapper/shop-files")
-REGISTER = bytes.fromhex("5f 06 07 0000 00000018 00")
-CLEAR = bytes.fromhex("5f 03 00 0000 00000018 00")
+REGISTER = pr_out_cdb(PrOutAction.REGISTER_AND_IGNORE_EXISTING_KEY, ReservationType.WRITE_EXCLUSIVE_ALL_REGISTRANTS)
+CLEAR = pr_out_cdb(PrOutAction.CLEAR)
 
 
 @pytest.fixture

@@ -11,9 +11,10 @@ from storage_model.pair.states import PairRole, PairState
 from storage_model.standards.scsi_task import TaskFunction
 from target.emulator.faults.proxy import CutMode
 from target.testing.harness.waiting import wait_until
-from tests.support.hand_written_sites import BLOCK, write_cdb
+from tests.support.cdbs import RELEASE_6, RESERVE_6, RESERVE_10, TEST_UNIT_READY, write_cdb
+from tests.support.hand_written_sites import BLOCK
 from tests.support.quorum_cluster import DATA, DEADLINE, QUORUM, cluster
-from tests.support.shims import GOOD, RELEASE_6, RESERVATION_CONFLICT, RESERVE_6, RESERVE_10
+from tests.support.shims import GOOD, RESERVATION_CONFLICT
 
 
 async def test_one_host_wins_each_race(tmp_path: Path) -> None:
@@ -41,7 +42,7 @@ async def test_lun_reset_before_reserve_does_not_affect_arbitration(tmp_path: Pa
     async with cluster(tmp_path) as c:
         for host in (c.host_a, c.host_b):
             assert await host.task_management(TaskFunction.LOGICAL_UNIT_RESET, QUORUM) == 0
-            assert (await host.execute(QUORUM, bytes(6))).status == 0x02  # unit attention
+            assert (await host.execute(QUORUM, TEST_UNIT_READY)).status == 0x02  # unit attention
         assert sorted(await c.race()) == [GOOD, RESERVATION_CONFLICT]
 
 
@@ -81,7 +82,7 @@ async def test_host_that_disconnects_during_arbitration_loses_its_reservation(tm
         async def is_reserve_in_flight() -> bool:
             """Return True once the provisional reservation causes a conflict for another host at the site."""
             assert not reserve.done()
-            return (await other.execute(QUORUM, bytes(6))).status == RESERVATION_CONFLICT
+            return (await other.execute(QUORUM, TEST_UNIT_READY)).status == RESERVATION_CONFLICT
 
         await wait_until(is_reserve_in_flight, what="RESERVE at the array")
         c.host_b.close()

@@ -14,9 +14,10 @@ from initiator_shim.initiator.session_errors import LoginRefused, SessionError, 
 from initiator_shim.initiator.transport import IscsiSession, discover
 from storage_model.options.secret import Secret
 from tests.robustness.chap_array import CREDENTIALS, ChapArray, chap_array, secret_file
+from tests.support.cdbs import RELEASE_6, RESERVE_6, TEST_UNIT_READY
 from tests.support.chap_login import SECRET, TARGET_SECRET, TARGET_USER, USER
 from tests.support.client_tools import run
-from tests.support.shims import GOOD, RELEASE_6, RESERVE_6, TEST_UNIT_READY, ShimUnderTest, shim
+from tests.support.shims import GOOD, ShimUnderTest, shim
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

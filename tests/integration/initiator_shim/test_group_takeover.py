@@ -16,17 +16,16 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
+from storage_model.reservations.persistent import ReservationType
+from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_persistent_reservation import BasicParameters
+from storage_model.standards.scsi_sense import SenseKey
 from target.testing.harness.waiting import wait_until
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, write_cdb
-from tests.support.pair_reservations import (
-    REGISTER,
-    RESERVE,
-    WRITE_EXCLUSIVE_REGISTRANTS_ONLY,
-    equal_tables,
-)
+from tests.support.cdbs import RESERVE_6, pr_out_cdb, write_cdb
+from tests.support.hand_written_sites import BLOCK, ArrayUnderTest
+from tests.support.pair_reservations import equal_tables
 from tests.support.quorum_cluster import QUORUM, HandWrittenCluster, cluster
-from tests.support.shims import CHECK_CONDITION, GOOD, RESERVATION_CONFLICT, RESERVE_6, UNIT_ATTENTION
+from tests.support.shims import CHECK_CONDITION, GOOD, RESERVATION_CONFLICT
 
 DATA = 1
 LOG = 2
@@ -40,17 +39,17 @@ async def status_of(session: IscsiSession, lun: int, cdb: bytes, data: bytes = b
     """Execute a command, retrying unit attentions, and return its status."""
     while True:
         outcome = await session.execute(lun, cdb, data, timeout=15)
-        if outcome.status != CHECK_CONDITION or outcome.sense[2] & 0xF != UNIT_ATTENTION:
+        if outcome.status != CHECK_CONDITION or outcome.sense[2] & 0xF != SenseKey.UNIT_ATTENTION:
             return int(outcome.status)
 
 
 async def register(session: IscsiSession, key: int) -> int:
-    return await _reserve_out(session, REGISTER, BasicParameters(0, key))
+    return await _reserve_out(session, PrOutAction.REGISTER, BasicParameters(0, key))
 
 
 async def _reserve_out(session: IscsiSession, action: int, parameters: BasicParameters, kind: int = 0) -> int:
     data = parameters.encode()
-    return await status_of(session, DATA, bytes((0x5F, action, kind, 0, 0, 0, 0, 0, len(data), 0)), data)
+    return await status_of(session, DATA, pr_out_cdb(action, kind, len(data)), data)
 
 
 async def reserve(session: IscsiSession) -> int:
@@ -115,7 +114,9 @@ async def owned_by_a(directory: Path) -> AsyncIterator[HandWrittenCluster]:
             await array.until(QUORUM, PairState.PAIR)
         await c.split()
         assert await register(c.host_a, KEY_A) == await register(c.host_b, KEY_B) == GOOD
-        held = _reserve_out(c.host_a, RESERVE, BasicParameters(KEY_A), WRITE_EXCLUSIVE_REGISTRANTS_ONLY)
+        held = _reserve_out(
+            c.host_a, PrOutAction.RESERVE, BasicParameters(KEY_A), ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
+        )
         assert await held == GOOD
         assert await equal_tables(c.arrays, DATA) == (2, {(KEY_A, True), (KEY_B, False)})
         yield c

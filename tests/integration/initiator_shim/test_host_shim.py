@@ -23,9 +23,10 @@ from storage_model.pair.states import Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut, encode_claim, name_shim
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
-from tests.support.hand_written_sites import BLOCK, write_cdb
+from tests.support.cdbs import RELEASE_6, RESERVE_6, RESERVE_10, write_cdb
+from tests.support.hand_written_sites import BLOCK
 from tests.support.quorum_sites import QUORUM_LUN, QuorumSites, quorum_sites, send
-from tests.support.shims import GOOD, RELEASE_6, RESERVATION_CONFLICT, RESERVE_6, RESERVE_10
+from tests.support.shims import GOOD, RESERVATION_CONFLICT
 
 NODE = "iqn.2026-11.org.example:node1"
 DATA_LUN = 1

@@ -7,8 +7,9 @@ from pathlib import Path
 from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
+from tests.support.cdbs import write_cdb
 from tests.support.client_tools import patterned, run_tool
-from tests.support.hand_written_sites import HandWrittenSites, sense_of, write_cdb
+from tests.support.hand_written_sites import HandWrittenSites, sense_of
 from tests.support.shims import ShimUnderTest, shim
 
 SIZE = 16 << 20

@@ -24,9 +24,9 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import TIMEOUT_SECONDS
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from target.testing.harness.waiting import wait_until
-from tests.support.hand_written_sites import BLOCK, read_cdb, write_cdb
+from tests.support.cdbs import RELEASE_6, RESERVE_6, read_cdb, write_cdb
+from tests.support.hand_written_sites import BLOCK
 from tests.support.quorum_sites import QUORUM_LUN, QuorumHost, QuorumSites, quorum_sites, send
-from tests.support.shims import RELEASE_6, RESERVE_6
 
 RACES = int(os.environ.get("PAIRVOL_RACES", "12"))
 CHALLENGES = int(os.environ.get("PAIRVOL_CHALLENGES", "3"))

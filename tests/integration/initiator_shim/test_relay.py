@@ -16,10 +16,11 @@ from storage_model.standards.scsi_task import TaskFunction
 from target.testing.harness.processes import ChildProcess, free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
+from tests.support.cdbs import RESERVE_6, TEST_UNIT_READY, read_cdb, write_cdb
 from tests.support.client_tools import run
 from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.raw_initiator import RawInitiator
-from tests.support.shims import GOOD, RESERVE_6, ShimUnderTest, plain_array, shim
+from tests.support.shims import GOOD, ShimUnderTest, plain_array, shim
 from tests.support.shims import PLAIN_TARGET as TARGET
 
 
@@ -41,11 +42,11 @@ async def test_reads_writes_resets_and_pings_are_relayed(tmp_path: Path, digests
     async with plain_shim(tmp_path) as running:
         host = await running.host(digests=digests)
         assert host.negotiated.header_digest == host.negotiated.data_digest == digests
-        blocks = (len(data) // 512).to_bytes(2)
-        assert (await host.execute(0, b"\x2a" + bytes(6) + blocks + b"\0", data)).status == GOOD
-        read = await host.execute(0, b"\x28" + bytes(6) + blocks + b"\0", data_in_length=len(data))
+        blocks = len(data) // 512
+        assert (await host.execute(0, write_cdb(0, blocks), data)).status == GOOD
+        read = await host.execute(0, read_cdb(0, blocks), data_in_length=len(data))
         assert read.data_in == data
-        small = b"\x28" + bytes(6) + b"\0\x08\0"
+        small = read_cdb(0, 8)
         outcomes = await asyncio.gather(*(host.execute(0, small, data_in_length=4096) for _ in range(200)))
         assert all(outcome.data_in == data[:4096] for outcome in outcomes)
         assert await host.task_management(TaskFunction.LOGICAL_UNIT_RESET, 0) == 0
@@ -179,7 +180,7 @@ async def test_garbage_from_one_client_does_not_affect_other_sessions(tmp_path: 
                     writer.write_eof()
                     await reader.read()
             writer.transport.abort()
-        assert (await host.execute(0, bytes(6))).status == GOOD
+        assert (await host.execute(0, TEST_UNIT_READY)).status == GOOD
         assert "Traceback" not in running.log
         host.close()
 

@@ -22,6 +22,7 @@ from storage_model.standards.iscsi_pdu import (
 )
 from target.testing.harness.waiting import wait_until
 from tests.support.array_process import ArrayProcess, running_array
+from tests.support.cdbs import read_cdb, write_cdb
 from tests.support.raw_initiator import RawInitiator
 
 BLOCK = 512
@@ -32,8 +33,7 @@ LUN = lun_to_bytes(0)
 
 
 def write_command(area: int) -> ScsiCommandPdu:
-    lba = (area * BLOCKS_PER_WRITE).to_bytes(4, "big")
-    cdb = b"\x2a\0" + lba + b"\0" + BLOCKS_PER_WRITE.to_bytes(2, "big") + bytes(7)
+    cdb = write_cdb(area * BLOCKS_PER_WRITE, BLOCKS_PER_WRITE).ljust(16, b"\0")
     return ScsiCommandPdu(write=True, lun=LUN, cdb=cdb, expected_data_transfer_length=BLOCKS_PER_WRITE * BLOCK)
 
 
@@ -87,8 +87,7 @@ async def versions(array: ArrayProcess) -> list[set[int]]:
     session = await array.connect()
     found = []
     for area in range(AREAS):
-        lba = (area * BLOCKS_PER_WRITE).to_bytes(4, "big")
-        cdb = b"\x28\0" + lba + b"\0" + BLOCKS_PER_WRITE.to_bytes(2, "big") + b"\0"
+        cdb = read_cdb(area * BLOCKS_PER_WRITE, BLOCKS_PER_WRITE)
         outcome = await session.execute(0, cdb, b"", BLOCKS_PER_WRITE * BLOCK)
         assert outcome.status == 0
         found.append({int.from_bytes(outcome.data_in[at : at + 4], "big") for at in range(0, len(outcome.data_in), 4)})

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.named_commands import build_command
 from pairvol.testing import IscsiArray
 from target.assembly.config_source import ConfigSource
 from target.command_line.array_options import parse_array_arguments
@@ -33,7 +34,7 @@ async def test_initiator_gets_the_configured_values_and_identity() -> None:
             assert result.header_digest and result.data_digest
             assert (result.max_burst_length, result.first_burst_length) == (4096, 4096)
             assert result.target_max_recv_data_segment_length == 1024
-            inquiry = await session.execute(0, bytes.fromhex("120000002400"), data_in_length=36)
+            inquiry = await session.execute(0, *build_command("INQUIRY", read=36))
             assert inquiry.data_in[8:] == b"ACME    LUN             7   "
         finally:
             await session.logout()

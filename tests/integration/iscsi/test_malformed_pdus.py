@@ -13,6 +13,7 @@ import pytest
 import pytest_asyncio
 
 from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.named_commands import build_command
 from storage_model.standards.iscsi_pdu import (
     RESERVED_TAG,
     AsyncMessagePdu,
@@ -39,21 +40,20 @@ from storage_model.standards.iscsi_pdu import (
 from storage_model.standards.iscsi_stream import EncodablePdu, RawPdu, encode_pdu
 from storage_model.standards.iscsi_text import format_text
 from tests.support.array_process import ArrayProcess, running_array
+from tests.support.cdbs import read_cdb, write_cdb
 from tests.support.raw_initiator import RUDE, RawInitiator
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 LUN = lun_to_bytes(0)
 TEST_UNIT_READY = ScsiCommandPdu(lun=LUN, cdb=bytes(16))
-READ_ONE = ScsiCommandPdu(
-    read=True, lun=LUN, cdb=b"\x28\0\0\0\0\0\0\0\1\0" + bytes(6), expected_data_transfer_length=512
-)
+READ_ONE = ScsiCommandPdu(read=True, lun=LUN, cdb=read_cdb(0).ljust(16, b"\0"), expected_data_transfer_length=512)
 ADDRESSES = IPv4Network("127.1.0.0/16").hosts()
 FIRST_BURST = {"FirstBurstLength": "4096", "MaxBurstLength": "8192"}
 
 
 def write(blocks: int, **fields: object) -> ScsiCommandPdu:
-    cdb = b"\x2a\0\0\0\0\0\0" + blocks.to_bytes(2, "big") + bytes(7)
+    cdb = write_cdb(0, blocks).ljust(16, b"\0")
     pdu = ScsiCommandPdu(write=True, lun=LUN, cdb=cdb, expected_data_transfer_length=512 * blocks)
     return replace(pdu, **fields)  # type: ignore[arg-type]
 
@@ -75,7 +75,7 @@ async def bystander(array: ArrayProcess) -> AsyncIterator[IscsiSession]:
 @pytest_asyncio.fixture(autouse=True, loop_scope="module")
 async def others_are_served(array: ArrayProcess, bystander: IscsiSession) -> AsyncIterator[None]:
     yield
-    assert (await bystander.execute(0, bytes(6))).status == 0
+    assert (await bystander.execute(0, *build_command("TEST UNIT READY"))).status == 0
     await array.assert_serving()
     assert "Traceback" not in array.log and "internal error" not in array.log
 

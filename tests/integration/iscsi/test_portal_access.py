@@ -27,6 +27,7 @@ from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.lun_mask import LunMask
 from target.volumes.memory_volume import MemoryVolume
+from tests.support.cdbs import RESERVE_6, write_cdb
 from tests.support.chap_login import counting_bytes
 from tests.support.iscsi_driver import IQN, TARGET
 from tests.support.raw_initiator import RawInitiator
@@ -37,7 +38,7 @@ RULES = (AccessRule(MASKED, mask=LunMask(frozenset({1}))), AccessRule(ALL))
 WRITE = ScsiCommandPdu(
     write=True,
     lun=lun_to_bytes(0),
-    cdb=b"\x2a\0\0\0\0\0\0\0\x08\0" + bytes(6),
+    cdb=write_cdb(0, 8).ljust(16, b"\0"),
     expected_data_transfer_length=4096,
 )
 """A write of eight blocks without immediate data, so that the target sends an R2T."""
@@ -206,7 +207,7 @@ async def test_session_that_loses_one_lun_keeps_the_other_and_releases_its_reser
 ) -> None:
     session = await log_in(ALL)
     other = await log_in(MASKED)
-    session.command(ScsiCommandPdu(lun=lun_to_bytes(1), cdb=b"\x16" + bytes(15)))
+    session.command(ScsiCommandPdu(lun=lun_to_bytes(1), cdb=RESERVE_6.ljust(16, b"\0")))
     assert (await session.expect(ScsiResponsePdu)).status == 0
     assert await status(other, 1) == 0x18
     access.rules = (RULES[0], AccessRule(ALL, mask=LunMask(frozenset({0}))))

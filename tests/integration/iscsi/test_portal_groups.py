@@ -5,19 +5,21 @@ from collections.abc import Callable
 from pathlib import Path
 
 from initiator_shim.initiator.transport import IscsiSession, discover
-from storage_model.standards.scsi_pages import Association, DesignatorType, decode_designators
+from initiator_shim.named_commands import build_command
+from storage_model.standards.scsi_pages import Association, DesignatorType, VpdPage, decode_designators
 from storage_model.standards.scsi_target_port_groups import (
     AccessState,
     decode_target_port_groups,
     set_target_port_groups,
 )
 from tests.support.array_process import HOST, ArrayProcess, running_array
+from tests.support.cdbs import RESERVE_6, TEST_UNIT_READY, read_cdb
 from tests.support.client_tools import run_tool
 
 RequireTool = Callable[[str], str]
 ARGUMENTS = ("--portal", "127.0.0.1:0", "--portal", "127.0.0.1:0,5", "--volume", "1MiB", "--volume", "2MiB")
 ISID = bytes.fromhex("00023d000042")
-REPORT = bytes.fromhex("a30a 00000000 00001000 0000")
+REPORT = build_command("REPORT TARGET PORT GROUPS", read=4096).cdb
 NOT_ACCESSIBLE = b"\x04\x0b"
 
 
@@ -30,7 +32,7 @@ async def log_in(address: str, isid: bytes = ISID) -> IscsiSession:
     host, _, port = address.rpartition(":")
     session = await IscsiSession.connect(host, int(port), initiator_name=HOST, isid=isid)
     for lun in (0, 1):
-        await session.execute(lun, bytes(6))
+        await session.execute(lun, TEST_UNIT_READY)
     return session
 
 
@@ -49,13 +51,15 @@ async def test_one_initiator_on_two_ports_is_two_nexuses(tmp_path: Path) -> None
     async with running_array(tmp_path, *ARGUMENTS) as array:
         one, five = [await log_in(address) for address in addresses(array)]
         for session, number in ((one, 1), (five, 5)):
-            page = (await session.execute(0, bytes.fromhex("12 01 83 ffff 00"), data_in_length=0xFFFF)).data_in
+            page = (
+                await session.execute(0, *build_command("INQUIRY", page_code=VpdPage.DEVICE_IDENTIFICATION))
+            ).data_in
             port = {d.designator_type: d.value for d in decode_designators(page) if d.association == Association(1)}
             assert port[DesignatorType.RELATIVE_TARGET_PORT] == number.to_bytes(4)
-        assert (await one.execute(0, b"\x16" + bytes(5))).status == 0
-        assert (await five.execute(0, b"\x16" + bytes(5))).status == 0x18
+        assert (await one.execute(0, RESERVE_6)).status == 0
+        assert (await five.execute(0, RESERVE_6)).status == 0x18
         await one.logout()
-        assert (await five.execute(0, b"\x16" + bytes(5))).status == 0
+        assert (await five.execute(0, RESERVE_6)).status == 0
         await five.logout()
 
 
@@ -69,12 +73,12 @@ async def test_a_port_is_put_into_standby_and_back(tmp_path: Path) -> None:
         ]
         for state, sense in ((AccessState.STANDBY, NOT_ACCESSIBLE), (AccessState.ACTIVE_OPTIMIZED, None)):
             parameters = set_target_port_groups({5: state})
-            cdb = bytes.fromhex("a40a 00000000") + len(parameters).to_bytes(4) + bytes(2)
+            cdb = build_command("SET TARGET PORT GROUPS", parameter_list_length=len(parameters)).cdb
             assert (await one.execute(0, cdb, parameters)).status == 0
-            assert (await one.execute(0, bytes(6))).status == 0
+            assert (await one.execute(0, TEST_UNIT_READY)).status == 0
             for lun in (0, 1):  # the state applies to every LUN; each first reports a unit attention
-                assert (await five.execute(lun, bytes(6))).sense[12:14] == b"\x2a\x06"
-                outcome = await five.execute(lun, bytes.fromhex("2800 00000000 00 0001 00"), data_in_length=512)
+                assert (await five.execute(lun, TEST_UNIT_READY)).sense[12:14] == b"\x2a\x06"
+                outcome = await five.execute(lun, read_cdb(0), data_in_length=512)
                 assert (outcome.sense[12:14] if outcome.status else None) == sense
         await one.logout()
         await five.logout()

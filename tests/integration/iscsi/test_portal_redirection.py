@@ -14,6 +14,7 @@ from initiator_shim.initiator.transport import IscsiSession
 from storage_model.standards.iscsi_pdu import AsyncEvent, AsyncMessagePdu
 from target.testing.harness.waiting import wait_until
 from tests.support.array_process import STOP_SECONDS, ArrayProcess, running_array
+from tests.support.cdbs import read_cdb
 from tests.support.client_tools import run_tool
 from tests.support.raw_initiator import RawInitiator
 from tests.support.shims import shim
@@ -22,7 +23,6 @@ RequireTool = Callable[[str], str]
 IQN = "iqn.2026-11.org.example:both"
 CONFIG = f'[array]\niqn = "{IQN}"\nportals = ["127.0.0.1:0"]\n[[volumes]]\nname = "v"\nsize = "4MiB"\n'
 END_SECONDS = 10.0
-READ_0 = bytes.fromhex("2800 00000000 00 0001 00")
 
 
 async def end_of(session: IscsiSession) -> str:
@@ -97,7 +97,7 @@ async def test_qemu_follows_the_redirect_during_io(site: Site, require_tool: Req
             await qemu
     assert "Pattern verification failed" not in output and "error" not in output.lower(), output
     session = await site.there.connect()
-    assert (await session.execute(0, READ_0, data_in_length=512)).data_in == b"\x02" * 512
+    assert (await session.execute(0, read_cdb(0), data_in_length=512)).data_in == b"\x02" * 512
     await session.logout()
     assert "did not log out in time" not in site.here.log
 

@@ -12,12 +12,12 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSites
 from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import RESERVE_6, read_cdb, write_cdb
 from tests.support.management import local_cli
 from tests.support.quorum_sites import QUORUM_LUN, QuorumSites
 
 DATA_LUN = 1
 BLOCK_BYTES = 512
-RESERVE = bytes.fromhex("16 00 00 00 00 00")
 ROUND_SECONDS = 0.05
 IN_TRANSITION = (0x2, 0x04, 0x0A)
 
@@ -47,10 +47,10 @@ class RunningShop:
 
     async def _own(self) -> None:
         while True:
-            await execute(self._quorum, QUORUM_LUN, RESERVE)
+            await execute(self._quorum, QUORUM_LUN, RESERVE_6)
             number = len(self._blocks)
             block = (number + 1).to_bytes(8) * (BLOCK_BYTES // 8)
-            await execute(self._data, DATA_LUN, bytes.fromhex(f"2a 00 {number:08x} 00 0001 00"), block)
+            await execute(self._data, DATA_LUN, write_cdb(number), block)
             self._blocks.append(block)
             await asyncio.sleep(ROUND_SECONDS)
 
@@ -60,7 +60,7 @@ class RunningShop:
         await wait_until(lambda: len(self._blocks) >= goal or self.owner.done(), what=f"writes after {after}")
         assert not self.owner.done(), f"{after}: {self.owner.exception()}"
 
-        read = bytes.fromhex(f"28 00 00000000 00 {goal:04x} 00")
+        read = read_cdb(0, goal)
         assert await execute(self._data, DATA_LUN, read, length=goal * BLOCK_BYTES) == b"".join(self._blocks[:goal])
 
     async def run(self, line: str, status: int = 0) -> str:

@@ -10,8 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.errors import UserError
+from storage_model.standards.scsi_pages import VpdPage
 from target.cli.main import main
 from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.processes import free_port, running
@@ -180,7 +182,7 @@ async def test_portal_set_moves_the_listener_and_keeps_the_sessions(site: Manage
     for address in (array.address, ("127.0.0.2", port)):
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection(address)
-    assert (await session.execute(0, bytes.fromhex("120000002400"), data_in_length=36)).status == 0
+    assert (await session.execute(0, *build_command("INQUIRY", read=36))).status == 0
     session.close()
 
 
@@ -202,7 +204,7 @@ async def test_reload_that_takes_a_volume_from_a_host_needs_force(array: ArrayPr
     state = tmp_path / "state"
     host = "iqn.2026-11.org.example:host"
     session = await array.connect(host)
-    await session.execute(0, bytes.fromhex("120183004000"), data_in_length=64)
+    await session.execute(0, *build_command("INQUIRY", page_code=VpdPage.DEVICE_IDENTIFICATION, read=64))
     (tmp_path / "site.toml").write_text(CONFIG.partition("[[volumes]]")[0] + SECOND_VOLUME)
     planned = await local_cli(state, "config", "reload", "--dry-run")
     assert planned.status == 0 and "would apply: volume db: removed\n" in planned.output

@@ -22,6 +22,7 @@ from target.api.protocol import JsonObject
 from target.cli.host_setup.multipath import list_sections
 from target.testing.harness.processes import ROOT
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import RESERVE_6, TEST_UNIT_READY
 from tests.support.client_tools import run_tool
 from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 from tests.support.management import connect_admin, local_cli, manage
@@ -29,8 +30,6 @@ from tests.support.terminal import run_on_terminal
 
 NODE = "iqn.1993-08.org.debian:node1"
 OTHER = "iqn.1993-08.org.debian:node2"
-TEST_UNIT_READY = bytes(6)
-RESERVE = b"\x16" + bytes(5)
 
 
 @pytest.fixture
@@ -93,7 +92,7 @@ async def test_life_cycle_of_a_host(sites: HandWrittenSites) -> None:
         assert "3f0e" in await sense_codes(session, 0) and await report_luns(session) == [0, 1]
 
     await sense_codes(sessions[1], 1)
-    assert (await sessions[1].execute(1, RESERVE)).status == 0
+    assert (await sessions[1].execute(1, RESERVE_6)).status == 0
     with pytest.raises(UserError, match="loses volume log, on which it keeps a reservation or registration"):
         await manage(b.state, "host remove", name=NODE, volumes=["log"])
     with pytest.raises(UserError, match="is logged in at array 30095, loses volume db"):

@@ -26,7 +26,8 @@ from target.network import certificates
 from target.state.site_files import SiteFiles
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
-from tests.support.hand_written_sites import BLOCK, SERIALS, HandWrittenSites, write_cdb
+from tests.support.cdbs import write_cdb
+from tests.support.hand_written_sites import BLOCK, SERIALS, HandWrittenSites
 from tests.support.health_waits import lacks_finding, wait_for_health
 from tests.support.link_certificates import Authority
 from tests.support.management import local_cli, manage

@@ -9,14 +9,15 @@ import pytest
 
 from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import FenceLevel, PairRole
+from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import SYNCHRONIZE_CACHE, pr_out_cdb
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, until_protected
 from tests.support.management import local_cli
-from tests.support.pair_reservations import REGISTER, equal_tables
+from tests.support.pair_reservations import equal_tables
 
-_FLUSH = bytes.fromhex("35000000000000000000")
-_REGISTER_KEY_7 = bytes((0x5F, REGISTER, 0, 0, 0, 0, 0, 0, 24, 0)), bytes(8) + (7).to_bytes(8) + bytes(8)
+_REGISTER_KEY_7 = pr_out_cdb(PrOutAction.REGISTER), bytes(8) + (7).to_bytes(8) + bytes(8)
 _QUEUE_DEPTH = 2
 
 
@@ -42,7 +43,7 @@ async def failing_no_command(arrays: Sequence[ArrayUnderTest], luns: Sequence[in
     async def use(array: ArrayUnderTest, lun: int, lba: int) -> None:
         while not is_over.is_set():
             write = await array.write(lun, lba, bytes([lba]) * BLOCK)
-            outcomes = write, await array.execute(lun, _FLUSH), await array.read(lun, lba)
+            outcomes = write, await array.execute(lun, SYNCHRONIZE_CACHE), await array.read(lun, lba)
             failed = (each for each in outcomes if each.status not in (ScsiStatus.GOOD, ScsiStatus.TASK_SET_FULL))
             failures.extend((arrays.index(array), lun, each.status, bytes(each.sense).hex()) for each in failed)
 

@@ -20,6 +20,7 @@ from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.named_commands import build_command
 from scripts.harness.configuration import PairSpec
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from storage_model.errors import UserError
@@ -28,18 +29,21 @@ from storage_model.options.token import JoinToken
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
+from storage_model.reservations.persistent import ReservationType
+from storage_model.standards.scsi_cdb import PrOutAction
+from storage_model.standards.scsi_pages import VpdPage
+from storage_model.standards.scsi_persistent_reservation import decode_full_status
 from target.api.client import Unreachable
 from target.configuration.witness import parse_witness
 from target.management.setup import commands
 from target.replication.witness.etcd import Etcd
 from target.state.site_files import SiteFiles
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import pr_out_cdb, write_cdb
 from tests.support.credentials import can_read, list_credentials
-from tests.support.hand_written_sites import HandWrittenSites, sense_of, write_cdb
+from tests.support.hand_written_sites import HandWrittenSites, sense_of
 from tests.support.health_waits import has_text, wait_for_health
 from tests.support.management import manage
-from tests.support.pair_reservations import REGISTER, RESERVE, WRITE_EXCLUSIVE_REGISTRANTS_ONLY
-from tests.support.scsi_codecs import decode_full_status
 
 pytestmark = pytest.mark.slow
 
@@ -73,8 +77,8 @@ async def execute(session: IscsiSession, cdb: bytes, data: bytes = b"", length: 
 
 
 async def reserve(session: IscsiSession) -> None:
-    for action, keys in ((REGISTER, KEY), (RESERVE, KEY << 64)):
-        cdb = bytes((0x5F, action, WRITE_EXCLUSIVE_REGISTRANTS_ONLY, 0, 0, 0, 0, 0, 24, 0))
+    for action, keys in ((PrOutAction.REGISTER, KEY), (PrOutAction.RESERVE, KEY << 64)):
+        cdb = pr_out_cdb(action, ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY)
         assert (await execute(session, cdb, keys.to_bytes(16) + bytes(8))).status == 0
 
 
@@ -82,9 +86,9 @@ async def identify(site: ManagedSite, survivor: ManagedSite) -> tuple[bytes, lis
     """Return the device identification page and the reservation that a new session sees at ``site``."""
     session = await log_in(site, survivor, b"\x80probe")
     try:
-        page = await execute(session, bytes((0x12, 1, 0x83, 4, 0, 0)), length=1024)
-        status = await execute(session, bytes((0x5E, 3, 0, 0, 0, 0, 0, 4, 0, 0)), length=1024)
-        return bytes(page.data_in), [(each.key, each.holder) for each in decode_full_status(bytes(status.data_in))]
+        page = await execute(session, *build_command("INQUIRY", page_code=VpdPage.DEVICE_IDENTIFICATION, read=1024))
+        status = await execute(session, *build_command("PERSISTENT RESERVE IN/READ FULL STATUS", read=1024))
+        return bytes(page.data_in), [(each.key, each.holder) for each in decode_full_status(bytes(status.data_in[8:]))]
     finally:
         session.close()
 

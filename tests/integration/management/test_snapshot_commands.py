@@ -18,7 +18,8 @@ from target.testing.harness.processes import ROOT
 from target.testing.harness.waiting import wait_until
 from tests.support import pausing_array
 from tests.support.array_process import identity
-from tests.support.hand_written_sites import BLOCK, write_cdb
+from tests.support.cdbs import write_cdb
+from tests.support.hand_written_sites import BLOCK
 
 pytestmark = pytest.mark.slow
 

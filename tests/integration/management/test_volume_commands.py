@@ -17,11 +17,13 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
 from storage_model.pair.states import PairRole, PairState
+from storage_model.standards.scsi_cdb import PrOutAction
 from target.api.protocol import JsonObject
 from target.configuration.volumes import Pending
 from target.replication.resync.data_scan import MAX_SCAN_BYTES
 from target.state.site_files import SiteFiles
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import pr_out_cdb
 from tests.support.hand_written_sites import (
     BLOCK,
     ArrayUnderTest,
@@ -30,7 +32,7 @@ from tests.support.hand_written_sites import (
 )
 from tests.support.health_waits import format_report, wait_for_health
 from tests.support.management import local_cli, manage
-from tests.support.pair_reservations import REGISTER, equal_tables
+from tests.support.pair_reservations import equal_tables
 from tests.support.site_records import mark_pending, store_pending
 
 KILLS = int(os.environ.get("PAIRVOL_VOLUME_KILLS", "2"))
@@ -64,7 +66,7 @@ def list_stored(*arrays: ArrayUnderTest) -> list[object]:
 
 
 async def register(array: ArrayUnderTest, lun: int, old: int, new: int) -> None:
-    cdb = bytes((0x5F, REGISTER, 0, 0, 0, 0, 0, 0, 24, 0))
+    cdb = pr_out_cdb(PrOutAction.REGISTER)
     assert (await array.execute(lun, cdb, old.to_bytes(8) + new.to_bytes(8) + bytes(8))).status == 0
 
 

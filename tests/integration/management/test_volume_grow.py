@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
+from initiator_shim.named_commands import build_command
 from scripts.harness.configuration import PairSpec
 from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
@@ -38,7 +39,7 @@ KILLS = int(os.environ.get("PAIRVOL_GROW_KILLS", "2"))
 MIB = 1 << 20
 TIB = 1 << 40
 DATA = b"d" * BLOCK
-READ_CAPACITY_16 = bytes.fromhex("9e10 0000000000000000 00000020 0000")
+READ_CAPACITY_16 = build_command("READ CAPACITY(16)", read=32).cdb
 
 
 @pytest.fixture

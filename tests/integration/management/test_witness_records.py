@@ -16,8 +16,8 @@ from target.configuration.witness import parse_witness
 from target.replication.witness.etcd import Etcd
 from target.state.metadata_store import METADATA_FILE, MetadataStore
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import write_cdb
 from tests.support.credentials import can_read, list_credentials
-from tests.support.hand_written_sites import write_cdb
 from tests.support.health_waits import has_finding, lacks_finding, wait_for_health
 
 pytestmark = pytest.mark.slow

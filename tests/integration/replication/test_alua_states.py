@@ -2,6 +2,7 @@
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.standards.scsi_target_port_groups import (
@@ -10,10 +11,10 @@ from storage_model.standards.scsi_target_port_groups import (
     set_target_port_groups,
 )
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import TEST_UNIT_READY
 from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites, sense_of
 
-REPORT = bytes.fromhex("a30a00000000000010000000")
-TEST_UNIT_READY = bytes(6)
+REPORT = build_command("REPORT TARGET PORT GROUPS", read=4096).cdb
 WRITE_PROTECTED = (7, 0x2700)
 PORT_IN_STANDBY = (2, 0x040B)
 PORT_UNAVAILABLE = (2, 0x040C)
@@ -58,12 +59,12 @@ async def test_both_arrays_report_which_port_group_is_optimized(arrays: HandWrit
     await arrays.a.control(0, PairOut.SPLIT)
     await arrays.b.control(0, PairOut.SWAP_RESYNC)
     assert arrays.a.session is not None
-    assert sense_of(await arrays.a.session.execute(0, bytes(6))) == (6, 0x2A06)
+    assert sense_of(await arrays.a.session.execute(0, TEST_UNIT_READY)) == (6, 0x2A06)
     await arrays.a.until(0, PairState.PAIR)
     await both_report(arrays, NON_OPTIMIZED, OPTIMIZED)
 
     states = set_target_port_groups({2: STANDBY})
-    command = bytes((0xA4, 0x0A, 0, 0, 0, 0)) + len(states).to_bytes(4) + bytes(2)
+    command = build_command("SET TARGET PORT GROUPS", parameter_list_length=len(states)).cdb
     assert (await arrays.b.execute(0, command, states)).status == 0
     await both_report(arrays, NON_OPTIMIZED, STANDBY)
 

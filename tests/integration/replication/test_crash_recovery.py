@@ -23,7 +23,8 @@ from storage_model.protocol.pair_cdb import PairOut
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 from target.replication.resync.copy_task import MAX_CHUNKS_IN_FLIGHT
 from target.testing.harness.waiting import wait_until
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, write_cdb
+from tests.support.cdbs import TEST_UNIT_READY, write_cdb
+from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
 
 WORKERS = 8
 BLOCKS_EACH = 512
@@ -82,7 +83,7 @@ async def read_all(array: ArrayUnderTest) -> bytes:
 async def one_crash(arrays: HandWrittenSites, victim: ArrayUnderTest, writer: Writer) -> None:
     """Kill ``victim`` with writes in flight, restart it, and check every block on both arrays."""
     session = await arrays.a.connect("iqn.2026-11.org.pairvol:writer")
-    await session.execute(0, bytes(6))
+    await session.execute(0, TEST_UNIT_READY)
     goal = writer.count + 300
     writing = asyncio.create_task(writer.run(session))
     await wait_until(lambda: writer.count >= goal, within=30, what="300 records acknowledged")
@@ -117,7 +118,7 @@ async def test_s_vol_has_every_acknowledged_write_when_the_p_vol_array_is_killed
         await arrays.create()
         writer = Writer()
         session = await arrays.a.connect("iqn.2026-11.org.pairvol:writer")
-        await session.execute(0, bytes(6))
+        await session.execute(0, TEST_UNIT_READY)
         writing = asyncio.create_task(writer.run(session))
         await wait_until(lambda: writer.count >= 500, within=30, what="500 records acknowledged")
         await arrays.a.kill()

@@ -11,24 +11,25 @@ from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.session_errors import LoginRefused
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession, discover
+from initiator_shim.named_commands import build_command
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from storage_model.options.address import Address, format_address
 from storage_model.options.secret import Secret
-from storage_model.standards.scsi_persistent_reservation import TransportId
+from storage_model.reservations.persistent import ReservationType
+from storage_model.standards.scsi_cdb import PrOutAction
+from storage_model.standards.scsi_pages import VpdPage
+from storage_model.standards.scsi_persistent_reservation import TransportId, decode_full_status
 from storage_model.standards.scsi_target_port_groups import AccessState, decode_target_port_groups
 from storage_model.standards.scsi_task import ScsiStatus
 from target.management.setup import commands
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
-from tests.support.hand_written_sites import write_cdb
-from tests.support.pair_reservations import PREEMPT, REGISTER, RESERVE, WRITE_EXCLUSIVE_REGISTRANTS_ONLY
-from tests.support.scsi_codecs import decode_full_status
+from tests.support.cdbs import pr_out_cdb, write_cdb
 
 TARGET = "iqn.2003-01.org.example:shop"
 HOSTS = {"berlin": "iqn.2026-11.org.example:node1", "paris": "iqn.2026-11.org.example:node2"}
 ALL_TG_PT = 0x04
 MULTIP = 0x10
-REGISTER_AND_MOVE = 0x07
 ISID = b"\x80equal"
 
 
@@ -37,7 +38,7 @@ async def execute(session: IscsiSession, cdb: bytes, data: bytes = b"", length: 
 
 
 async def reserve_out(session: IscsiSession, action: int, key: int, action_key: int, flags: int = 0) -> None:
-    cdb = bytes((0x5F, action, WRITE_EXCLUSIVE_REGISTRANTS_ONLY, 0, 0, 0, 0, 0, 24, 0))
+    cdb = pr_out_cdb(action, ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY)
     parameters = key.to_bytes(8) + action_key.to_bytes(8) + bytes((0, 0, 0, 0, flags, 0, 0, 0))
     assert (await execute(session, cdb, parameters)).status == ScsiStatus.GOOD
 
@@ -46,7 +47,7 @@ async def move_reservation(session: IscsiSession, host: str, port: int) -> None:
     """Move the reservation of key 1 to the session of ``host`` at the relative target ``port``, with key 2."""
     destination = TransportId(host, ISID).encode()
     parameters = (1).to_bytes(8) + (2).to_bytes(8) + port.to_bytes(4) + len(destination).to_bytes(4) + destination
-    cdb = bytes((0x5F, REGISTER_AND_MOVE, WRITE_EXCLUSIVE_REGISTRANTS_ONLY, 0, 0, 0, 0, 0, len(parameters), 0))
+    cdb = pr_out_cdb(PrOutAction.REGISTER_AND_MOVE, ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY, len(parameters))
     assert (await execute(session, cdb, parameters)).status == ScsiStatus.GOOD
 
 
@@ -72,27 +73,27 @@ async def test_both_sites_are_one_target(tmp_path: Path) -> None:
             for host in HOSTS.values()
         ]
         for path in node1:
-            report = await execute(path, bytes((0xA3, 0x0A, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0)), length=1024)
+            report = await execute(path, *build_command("REPORT TARGET PORT GROUPS", read=1024))
             states = {each.group: each.state for each in decode_target_port_groups(bytes(report.data_in))}
             assert states == {1: AccessState.ACTIVE_OPTIMIZED, 2: AccessState.ACTIVE_NON_OPTIMIZED}
-            assert (await execute(path, bytes((0x12, 0, 0, 0, 36, 0)), length=36)).data_in[6] & MULTIP
-            ports = await execute(path, bytes((0x12, 1, 0x88, 4, 0, 0)), length=1024)
+            assert (await execute(path, *build_command("INQUIRY", read=36))).data_in[6] & MULTIP
+            ports = await execute(path, *build_command("INQUIRY", page_code=VpdPage.SCSI_PORTS, read=1024))
             assert all(f"{TARGET},t,0x000{tag}".encode() in bytes(ports.data_in) for tag in (1, 2))
 
-        await reserve_out(node1[0], REGISTER, 0, 1, ALL_TG_PT)
-        await reserve_out(node2[1], REGISTER, 0, 2, ALL_TG_PT)
-        await reserve_out(node1[0], RESERVE, 1, 0)
+        await reserve_out(node1[0], PrOutAction.REGISTER, 0, 1, ALL_TG_PT)
+        await reserve_out(node2[1], PrOutAction.REGISTER, 0, 2, ALL_TG_PT)
+        await reserve_out(node1[0], PrOutAction.RESERVE, 1, 0)
         assert await write_on(*node1, *node2) == {ScsiStatus.GOOD}
-        await reserve_out(node1[1], PREEMPT, 1, 2)
+        await reserve_out(node1[1], PrOutAction.PREEMPT, 1, 2)
         assert await write_on(*node1) == {ScsiStatus.GOOD}
         assert await write_on(*node2) == {ScsiStatus.RESERVATION_CONFLICT}
-        status = await execute(node1[1], bytes((0x5E, 3, 0, 0, 0, 0, 0, 4, 0, 0)), length=1024)
-        assert {each.key for each in decode_full_status(bytes(status.data_in))} == {1}
+        status = await execute(node1[1], *build_command("PERSISTENT RESERVE IN/READ FULL STATUS", read=1024))
+        assert {each.key for each in decode_full_status(bytes(status.data_in[8:]))} == {1}
 
         await move_reservation(node1[0], HOSTS["paris"], port=2)
         for path in node1:
-            status = await execute(path, bytes((0x5E, 3, 0, 0, 0, 0, 0, 4, 0, 0)), length=1024)
-            holders = [each for each in decode_full_status(bytes(status.data_in)) if each.holder]
+            status = await execute(path, *build_command("PERSISTENT RESERVE IN/READ FULL STATUS", read=1024))
+            holders = [each for each in decode_full_status(bytes(status.data_in[8:])) if each.holder]
             assert [(each.key, each.relative_target_port) for each in holders] == [(2, 2)]
         assert await write_on(node2[1]) == {ScsiStatus.GOOD}
         for path in (*node1, *node2):

@@ -13,28 +13,15 @@ from scripts.harness.configuration import PairSpec
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
+from storage_model.reservations.persistent import ReservationType
+from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_persistent_reservation import BasicParameters
+from storage_model.standards.scsi_sense import SenseKey
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import TEST_UNIT_READY, pr_out_cdb, read_cdb, write_cdb
 from tests.support.client_tools import SUITES, run_suite
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, write_cdb
-from tests.support.pair_reservations import (
-    CHECK,
-    CONFLICT,
-    EXCLUSIVE_ACCESS,
-    GOOD,
-    PREEMPT,
-    PREEMPT_AND_ABORT,
-    REGISTER,
-    REGISTER_AND_IGNORE,
-    RESERVE,
-    WRITE_EXCLUSIVE_REGISTRANTS_ONLY,
-    equal_tables,
-    full_status,
-)
-
-READ = bytes.fromhex("28000000000000000100")
-UNIT_ATTENTION = 6
-NOT_READY = 2
+from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
+from tests.support.pair_reservations import CHECK, CONFLICT, GOOD, equal_tables, full_status
 
 
 @dataclass
@@ -50,27 +37,27 @@ class Host:
 
     async def connect(self) -> None:
         self.session = await self.array.connect(f"iqn.2026-11.org.pairvol:{self.name}")
-        await self.session.execute(0, bytes(6))
+        await self.session.execute(0, TEST_UNIT_READY)
 
     async def run(self, cdb: bytes, data_out: bytes = b"", data_in_length: int = 0) -> tuple[int, bytes]:
         """Execute a command, retrying unit attentions. Return the status and the sense data or data-in."""
         assert self.session is not None
         while True:
             outcome = await self.session.execute(0, cdb, data_out, data_in_length, timeout=15)
-            if outcome.status != CHECK or outcome.sense[2] & 0xF != UNIT_ATTENTION:
+            if outcome.status != CHECK or outcome.sense[2] & 0xF != SenseKey.UNIT_ATTENTION:
                 return int(outcome.status), bytes(outcome.sense or outcome.data_in)
 
     async def out(self, action: int, action_key: int = 0, kind: int = 0, *, key: int | None = None) -> int:
         """Send PERSISTENT RESERVE OUT, count it if it increments PRGENERATION, and return the status."""
         data = BasicParameters(self.key if key is None else key, action_key).encode()
-        counts = action != RESERVE
+        counts = action != PrOutAction.RESERVE
         self.attempts += counts
-        status, _ = await self.run(bytes((0x5F, action, kind, 0, 0)) + len(data).to_bytes(4, "big") + b"\0", data)
+        status, _ = await self.run(pr_out_cdb(action, kind, len(data)), data)
         self.good += counts and status == GOOD
         return status
 
     async def reads(self) -> int:
-        return (await self.run(READ, data_in_length=BLOCK))[0]
+        return (await self.run(read_cdb(0), data_in_length=BLOCK))[0]
 
     async def writes(self) -> int:
         return (await self.run(write_cdb(0, 1), bytes(BLOCK)))[0]
@@ -87,18 +74,18 @@ async def two_hosts(arrays: HandWrittenSites) -> tuple[Host, Host]:
     hosts = Host(arrays.a, "host-a", 0xA), Host(arrays.b, "host-b", 0xB)
     for each in hosts:
         await each.connect()
-        assert await each.out(REGISTER, each.key, key=0) == GOOD
+        assert await each.out(PrOutAction.REGISTER, each.key, key=0) == GOOD
     return hosts
 
 
 async def test_reservation_made_at_one_array_is_enforced_at_both(arrays: HandWrittenSites) -> None:
     a, b = await two_hosts(arrays)
-    assert await a.out(RESERVE, kind=EXCLUSIVE_ACCESS) == GOOD
+    assert await a.out(PrOutAction.RESERVE, kind=ReservationType.EXCLUSIVE_ACCESS) == GOOD
     assert [await a.reads(), await b.reads()] == [GOOD, CONFLICT]
     assert await equal_tables(arrays) == (2, {(0xA, True), (0xB, False)})
     _, descriptors = await full_status(arrays.b)
     assert [status.relative_target_port for status in descriptors] == [1, 1]  # as in each array's INQUIRY data
-    assert await b.out(PREEMPT_AND_ABORT, 0xA, EXCLUSIVE_ACCESS) == GOOD
+    assert await b.out(PrOutAction.PREEMPT_AND_ABORT, 0xA, ReservationType.EXCLUSIVE_ACCESS) == GOOD
     assert [await a.reads(), await b.reads()] == [CONFLICT, GOOD]
     assert await a.writes() == CONFLICT
     assert await equal_tables(arrays) == (3, {(0xB, True)})
@@ -107,7 +94,7 @@ async def test_reservation_made_at_one_array_is_enforced_at_both(arrays: HandWri
 async def test_reservation_survives_split_swap_and_restart(arrays: HandWrittenSites) -> None:
     """This holds even without APTPL, because the loss of an array is not a power loss of the pair."""
     a, b = await two_hosts(arrays)
-    assert await a.out(RESERVE, kind=WRITE_EXCLUSIVE_REGISTRANTS_ONLY) == GOOD
+    assert await a.out(PrOutAction.RESERVE, kind=ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY) == GOOD
     before = await equal_tables(arrays)
     await arrays.a.control(0, PairOut.SPLIT)
     await arrays.b.until(0, PairState.PSUS)
@@ -137,7 +124,7 @@ async def test_reservation_survives_a_group_takeover(tmp_path: Path) -> None:
         for lun in range(2):
             await arrays.create(lun)
         a, b = await two_hosts(arrays)
-        assert await a.out(RESERVE, kind=EXCLUSIVE_ACCESS) == GOOD
+        assert await a.out(PrOutAction.RESERVE, kind=ReservationType.EXCLUSIVE_ACCESS) == GOOD
         before = await equal_tables(arrays)
         await arrays.b.control(1, PairOut.SWAP_RESYNC, PairOption.GROUP)
         for lun in range(2):
@@ -156,38 +143,42 @@ async def test_reservation_survives_a_group_takeover(tmp_path: Path) -> None:
         await arrays.a.control(1, PairOut.SWAP_RESYNC, claim=claimant)  # also swaps data0
         assert [(await arrays.a.status(lun)).role for lun in range(2)] == [PairRole.P_VOL] * 2
         assert await equal_tables(arrays) == before
-        assert await b.out(PREEMPT, 0xA, EXCLUSIVE_ACCESS) == GOOD
+        assert await b.out(PrOutAction.PREEMPT, 0xA, ReservationType.EXCLUSIVE_ACCESS) == GOOD
         assert await equal_tables(arrays) == (3, {(0xB, True)})
 
 
 async def test_only_the_p_vol_array_changes_reservations_during_link_loss(arrays: HandWrittenSites) -> None:
     """A cluster must be able to fence the lost site's node at the P-VOL. The S-VOL's site must not fence any node."""
     a, b = await two_hosts(arrays)
-    assert await a.out(RESERVE, kind=EXCLUSIVE_ACCESS) == GOOD
+    assert await a.out(PrOutAction.RESERVE, kind=ReservationType.EXCLUSIVE_ACCESS) == GOOD
     await arrays.cut()
     data = BasicParameters(b.key, a.key).encode()
-    preempt = bytes((0x5F, PREEMPT, EXCLUSIVE_ACCESS, 0, 0, 0, 0, 0, len(data), 0))
+    preempt = pr_out_cdb(PrOutAction.PREEMPT, ReservationType.EXCLUSIVE_ACCESS, len(data))
     status, sense = await b.run(preempt, data)
-    assert (status, sense[2] & 0xF, sense[12:14]) == (CHECK, NOT_READY, b"\x04\x00")
-    status, sense = await b.run(bytes((0x28, 0, 0, 0, 0, 0, 0, 0, 0, 0)), b"")
-    assert (status, sense[2] & 0xF, sense[12:14]) == (CHECK, NOT_READY, b"\x04\x0c"), "a path failure, not a conflict"
+    assert (status, sense[2] & 0xF, sense[12:14]) == (CHECK, SenseKey.NOT_READY, b"\x04\x00")
+    status, sense = await b.run(read_cdb(0, 0), b"")
+    assert (status, sense[2] & 0xF, sense[12:14]) == (CHECK, SenseKey.NOT_READY, b"\x04\x0c"), (
+        "a path failure, not a conflict"
+    )
     assert await a.reads() == GOOD
-    assert await a.out(PREEMPT_AND_ABORT, b.key, EXCLUSIVE_ACCESS) == GOOD
+    assert await a.out(PrOutAction.PREEMPT_AND_ABORT, b.key, ReservationType.EXCLUSIVE_ACCESS) == GOOD
     assert await a.writes() == GOOD
     await arrays.restore_link()
     await arrays.mirroring()
     assert await equal_tables(arrays) == (3, {(0xA, True)})
-    assert await b.out(PREEMPT, 0xA, EXCLUSIVE_ACCESS) == CONFLICT, "it is not registered any more"
+    assert await b.out(PrOutAction.PREEMPT, 0xA, ReservationType.EXCLUSIVE_ACCESS) == CONFLICT, (
+        "it is not registered any more"
+    )
 
 
 async def stream(mine: Host, other: Host) -> None:
     """Preempt the other host in a loop, registering again when preempted, until the session fails."""
     try:
         while True:
-            status = await mine.out(PREEMPT, other.key, EXCLUSIVE_ACCESS)
+            status = await mine.out(PrOutAction.PREEMPT, other.key, ReservationType.EXCLUSIVE_ACCESS)
             if status == CONFLICT:  # not registered, or there is no key to preempt
-                await mine.out(REGISTER_AND_IGNORE, mine.key)
-                await mine.out(RESERVE, kind=EXCLUSIVE_ACCESS)
+                await mine.out(PrOutAction.REGISTER_AND_IGNORE_EXISTING_KEY, mine.key)
+                await mine.out(PrOutAction.RESERVE, kind=ReservationType.EXCLUSIVE_ACCESS)
     except SessionError:
         return
 
@@ -218,7 +209,7 @@ async def test_sigkill_during_preempts_leaves_equal_reservation_state(arrays: Ha
         generation, holders = await equal_tables(arrays)
         assert a.good + b.good <= generation <= a.attempts + b.attempts
         assert sum(holder for _, holder in holders) <= 1
-        assert await host.out(REGISTER_AND_IGNORE, host.key) == GOOD
+        assert await host.out(PrOutAction.REGISTER_AND_IGNORE_EXISTING_KEY, host.key) == GOOD
         assert (await equal_tables(arrays))[0] == generation + 1
 
 

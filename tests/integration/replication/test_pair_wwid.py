@@ -10,10 +10,12 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
+from storage_model.standards.scsi_cdb import PrInAction, PrOutAction
 from target.testing.harness.waiting import wait_until
 from tests.support.array_process import identity
+from tests.support.cdbs import pr_in_cdb, pr_out_cdb, write_cdb
 from tests.support.cli import cli
-from tests.support.hand_written_sites import OPERATOR, ArrayUnderTest, HandWrittenSites, sense_of, write_cdb
+from tests.support.hand_written_sites import OPERATOR, ArrayUnderTest, HandWrittenSites, sense_of
 from tests.support.management import manage
 
 HOST = "iqn.2026-11.org.example:host"
@@ -21,8 +23,8 @@ NOT_SUPPORTED = (0x5, 0x2500)
 DATA = bytes(512)
 KEY = b"a key of"
 APTPL = 1
-REGISTER = bytes((0x5F, 0, 0, 0, 0, 0, 0, 0, 24, 0))
-READ_KEYS = bytes((0x5E, 0, 0, 0, 0, 0, 0, 0, 64, 0))
+REGISTER = pr_out_cdb(PrOutAction.REGISTER)
+READ_KEYS = pr_in_cdb(PrInAction.READ_KEYS, 64)
 
 
 async def disk(array: ArrayUnderTest, lun: int = 0) -> tuple[object, ...]:

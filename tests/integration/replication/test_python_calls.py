@@ -24,7 +24,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.emulator.control import testbed as control
 from target.runtime import loop_handoff
 from target.testing import array, sites
-from tests.support.hand_written_sites import read_cdb, write_cdb
+from tests.support.cdbs import SYNCHRONIZE_CACHE, read_cdb, write_cdb
 from tests.support.raw_initiator import RawInitiator
 
 DEPTH = 32
@@ -42,7 +42,7 @@ _READS = [
     ScsiCommandPdu(read=True, expected_data_transfer_length=4096, cdb=read_cdb(index * 1024, _BLOCKS))
     for index in range(DEPTH)
 ]
-_FLUSH = ScsiCommandPdu(cdb=bytes([0x35]).ljust(16, b"\0"))
+_FLUSH = ScsiCommandPdu(cdb=SYNCHRONIZE_CACHE.ljust(16, b"\0"))
 
 
 class ProfiledPair(sites.ActiveActivePair):

@@ -14,13 +14,13 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus
+from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.waiting import wait_until
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of, write_cdb
+from tests.support.cdbs import RELEASE_6, RESERVE_6, TEST_UNIT_READY, write_cdb
+from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of
 
 ISID = bytes.fromhex("00023d0000aa")
-CONFLICT = 0x18
-RESERVE = bytes([0x16, 0, 0, 0, 0, 0])
-RELEASE = bytes([0x17, 0, 0, 0, 0, 0])
+CONFLICT = ScsiStatus.RESERVATION_CONFLICT
 
 
 @dataclass
@@ -35,7 +35,7 @@ class Host:
     async def join(cls, array: ArrayUnderTest, name: str) -> "Host":
         name = f"iqn.2026-11.org.pairvol:{name}"
         session = await array.connect(name, ISID)
-        await session.execute(0, bytes(6))  # clears the power-on unit attention
+        await session.execute(0, TEST_UNIT_READY)  # clears the power-on unit attention
         return cls(array, session, ITNexus(name, ISID))
 
     async def command(self, cdb: bytes, data_out: bytes = b"") -> int:
@@ -130,12 +130,12 @@ async def test_operator_may_not_swap_an_owned_quorum_volume(tmp_path: Path) -> N
 async def test_release_by_the_owner_lets_the_other_site_win(tmp_path: Path, armed: bool) -> None:
     """This also holds in PAIR, where Figure 4 would otherwise reject every claim forever."""
     async with armed_quorum(tmp_path) as (arrays, host_a, host_b):
-        assert await host_a.command(RESERVE) == 0
+        assert await host_a.command(RESERVE_6) == 0
         await host_a.claim()
         await arrays.a.until(0, PairState.PAIR)
         if armed:
             await arrays.a.control(0, PairOut.SPLIT)
-        assert await host_a.command(RELEASE) == 0
+        assert await host_a.command(RELEASE_6) == 0
         assert (await until_no_owner(arrays.b)).state is PairState.PSUS
         await host_b.claim()
         assert (await arrays.a.until(0, PairState.PAIR)).owner == host_b.nexus
@@ -144,7 +144,7 @@ async def test_release_by_the_owner_lets_the_other_site_win(tmp_path: Path, arme
 async def test_release_by_another_nexus_changes_nothing(tmp_path: Path) -> None:
     async with armed_quorum(tmp_path) as (arrays, host_a, host_b):
         await host_a.claim()
-        assert await host_b.command(RELEASE) == 0
+        assert await host_b.command(RELEASE_6) == 0
         assert (await arrays.b.status(0)).owner == host_a.nexus
 
 
@@ -196,14 +196,14 @@ async def test_committed_owner_survives_sigkill(tmp_path: Path, killed: str) -> 
 
 async def test_lu_reset_clears_the_reservation_and_moves_no_ownership(tmp_path: Path) -> None:
     async with armed_quorum(tmp_path) as (arrays, host_a, host_b):
-        assert await host_a.command(RESERVE) == 0
+        assert await host_a.command(RESERVE_6) == 0
         await host_a.claim()
         await arrays.a.until(0, PairState.PAIR)
         assert await host_b.session.task_management(5, 0) == 0
         assert await arrays.a.session.task_management(5, 0) == 0  # type: ignore[union-attr]
-        assert sense_of(await host_a.session.execute(0, bytes(6)))[0] == 6
+        assert sense_of(await host_a.session.execute(0, TEST_UNIT_READY))[0] == 6
         other = await Host.join(arrays.a, "host-a2")
-        assert await other.command(RESERVE) == 0  # the SCSI-2 reservation was cleared
+        assert await other.command(RESERVE_6) == 0  # the SCSI-2 reservation was cleared
         with pytest.raises(PairCommandFailed):
             await other.claim()
         assert await other.write() == CONFLICT
@@ -213,11 +213,11 @@ async def test_lu_reset_clears_the_reservation_and_moves_no_ownership(tmp_path: 
 
 async def test_withdraw_releases_the_losers_reservation(tmp_path: Path) -> None:
     async with armed_quorum(tmp_path) as (arrays, host_a, host_b):
-        assert await host_b.command(RESERVE) == 0
+        assert await host_b.command(RESERVE_6) == 0
         await host_a.claim()
         await arrays.b.control(0, PairOut.WITHDRAW, claim=host_b.nexus)
         other = await Host.join(arrays.b, "host-b2")
-        assert await other.command(RESERVE) == 0
+        assert await other.command(RESERVE_6) == 0
         assert (await arrays.b.status(0)).owner == host_a.nexus
         await other.session.logout()
 
@@ -226,17 +226,17 @@ async def test_claim_restores_a_reservation_released_by_a_late_withdraw(tmp_path
     """A host that gets GOOD must hold the reservation. The model checker found a violation in scope ``failure``."""
     async with armed_quorum(tmp_path) as (arrays, host_a, _):
         other = await Host.join(arrays.a, "host-a2")
-        assert await host_a.command(RESERVE) == 0
+        assert await host_a.command(RESERVE_6) == 0
         await arrays.a.control(0, PairOut.WITHDRAW, claim=host_a.nexus)  # belongs to an earlier RESERVE
         await host_a.claim()
-        assert await other.command(RESERVE) == CONFLICT
+        assert await other.command(RESERVE_6) == CONFLICT
         await other.session.logout()
 
 
 async def test_claim_is_refused_while_another_nexus_holds_the_unit(tmp_path: Path) -> None:
     async with armed_quorum(tmp_path) as (arrays, host_a, _):
         other = await Host.join(arrays.a, "host-a2")
-        assert await other.command(RESERVE) == 0
+        assert await other.command(RESERVE_6) == 0
         with pytest.raises(PairCommandFailed) as refused:
             await host_a.claim()
         assert refused.value.status == CONFLICT

@@ -16,6 +16,7 @@ from storage_model.pair.states import FenceLevel, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import SYNCHRONIZE_CACHE
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of
 from tests.support.management import manage
 
@@ -23,7 +24,6 @@ OLD = b"O" * BLOCK
 NEW = b"N" * BLOCK
 MANUAL_INTERVENTION_REQUIRED = (0x2, 0x0403)
 LOGICAL_UNIT_NOT_SUPPORTED = (0x5, 0x2500)
-SYNCHRONIZE_CACHE = bytes([0x35, *bytes(9)])
 
 
 def stored_generation(state: Path, whose: str) -> int:

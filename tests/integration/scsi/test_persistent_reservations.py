@@ -6,26 +6,26 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.transport import DEFAULT_ISID, IscsiSession
+from initiator_shim.named_commands import build_command
+from storage_model.reservations.persistent import ReservationType
 from storage_model.standards.iscsi_pdu import DataOutPdu, R2TPdu, ScsiCommandPdu, ScsiResponsePdu
-from storage_model.standards.scsi_persistent_reservation import BasicParameters, FullStatus, MoveParameters, TransportId
+from storage_model.standards.scsi_cdb import PrOutAction
+from storage_model.standards.scsi_persistent_reservation import (
+    BasicParameters,
+    FullStatus,
+    MoveParameters,
+    TransportId,
+    decode_full_status,
+)
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.support.array_process import HOST, ArrayProcess, running_array
+from tests.support.cdbs import TEST_UNIT_READY, pr_out_cdb, read_cdb, write_cdb
 from tests.support.client_tools import SUITES, run_suite
 from tests.support.raw_initiator import RawInitiator
-from tests.support.scsi_codecs import decode_full_status
 
-REGISTER = 0
-RESERVE = 1
-CLEAR = 3
-PREEMPT_AND_ABORT = 5
-REGISTER_AND_MOVE = 7
-EXCLUSIVE_ACCESS = 3
-WRITE_EXCLUSIVE_REGISTRANTS_ONLY = 5
 OTHER = "iqn.2026-11.org.example:other"
 OTHER_ISID = bytes.fromhex("00023d0000aa")
-WRITE = bytes.fromhex("2a000000000000000100")
-READ = bytes.fromhex("28000000000000000100")
 BLOCK = 512
 
 TWO_PORTAL_GROUPS = """
@@ -63,20 +63,20 @@ async def test_libiscsi_suites(tmp_path: Path, two_groups: Path, require_tool: C
 
 async def out(session: IscsiSession, action: int, data: bytes, kind: int = 0) -> int:
     """Send PERSISTENT RESERVE OUT and return its status."""
-    cdb = bytes((0x5F, action, kind, 0, 0)) + len(data).to_bytes(4, "big") + b"\0"
+    cdb = pr_out_cdb(action, kind, len(data))
     return int((await session.execute(0, cdb, data)).status)
 
 
 async def full_status(session: IscsiSession) -> tuple[int, list[FullStatus]]:
     """Return PRGENERATION and the descriptors of READ FULL STATUS."""
-    outcome = await session.execute(0, bytes((0x5E, 3, 0, 0, 0, 0, 0, 0xFF, 0xFF, 0)), data_in_length=0xFFFF)
+    outcome = await session.execute(0, *build_command("PERSISTENT RESERVE IN/READ FULL STATUS"))
     assert outcome.status == 0
     data = bytes(outcome.data_in)
-    return int.from_bytes(data[:4], "big"), decode_full_status(data)
+    return int.from_bytes(data[:4], "big"), decode_full_status(data[8:])
 
 
 async def write(session: IscsiSession, data: bytes = b"w" * BLOCK) -> int:
-    return int((await session.execute(0, WRITE, data)).status)
+    return int((await session.execute(0, write_cdb(0), data)).status)
 
 
 @pytest.mark.parametrize("aptpl", [True, False])
@@ -86,8 +86,10 @@ async def test_reservation_survives_sigkill_only_with_aptpl(tmp_path: Path, aptp
     array = await ArrayProcess(tmp_path, *arguments).start()
     try:
         holder = await array.connect()
-        assert await out(holder, REGISTER, BasicParameters(0, 0xA, aptpl=aptpl).encode()) == 0
-        assert await out(holder, RESERVE, BasicParameters(0xA).encode(), EXCLUSIVE_ACCESS) == 0
+        assert await out(holder, PrOutAction.REGISTER, BasicParameters(0, 0xA, aptpl=aptpl).encode()) == 0
+        assert (
+            await out(holder, PrOutAction.RESERVE, BasicParameters(0xA).encode(), ReservationType.EXCLUSIVE_ACCESS) == 0
+        )
     finally:
         await array.process.kill()
     async with running_array(tmp_path, *arguments, name="again") as array:
@@ -96,7 +98,9 @@ async def test_reservation_survives_sigkill_only_with_aptpl(tmp_path: Path, aptp
         generation, descriptors = await full_status(other)
         assert generation == 0
         holder = await array.connect()
-        expected = FullStatus(0xA, TransportId(HOST, DEFAULT_ISID), 1, holder=True, type_code=EXCLUSIVE_ACCESS)
+        expected = FullStatus(
+            0xA, TransportId(HOST, DEFAULT_ISID), 1, holder=True, type_code=ReservationType.EXCLUSIVE_ACCESS
+        )
         assert descriptors == ([expected] if aptpl else [])
         if not aptpl:
             return
@@ -105,7 +109,7 @@ async def test_reservation_survives_sigkill_only_with_aptpl(tmp_path: Path, aptp
         changed = await array.connect(isid=OTHER_ISID)
         assert await write(changed) == ScsiStatus.RESERVATION_CONFLICT
         assert "the changed ISID makes it a different I_T nexus" in array.log
-        assert await out(holder, CLEAR, BasicParameters(0xA).encode()) == 0
+        assert await out(holder, PrOutAction.CLEAR, BasicParameters(0xA).encode()) == 0
         assert await write(changed) == 0
 
 
@@ -113,9 +117,11 @@ async def test_cleared_reservation_stays_cleared_after_a_restart(tmp_path: Path)
     arguments = ("--portal", "127.0.0.1:0", "--state-dir", str(tmp_path / "state"), "--volume", "64MiB")
     async with running_array(tmp_path, *arguments) as array:
         holder = await array.connect()
-        assert await out(holder, REGISTER, BasicParameters(0, 0xA, aptpl=True).encode()) == 0
-        assert await out(holder, RESERVE, BasicParameters(0xA).encode(), EXCLUSIVE_ACCESS) == 0
-        assert await out(holder, CLEAR, BasicParameters(0xA).encode()) == 0
+        assert await out(holder, PrOutAction.REGISTER, BasicParameters(0, 0xA, aptpl=True).encode()) == 0
+        assert (
+            await out(holder, PrOutAction.RESERVE, BasicParameters(0xA).encode(), ReservationType.EXCLUSIVE_ACCESS) == 0
+        )
+        assert await out(holder, PrOutAction.CLEAR, BasicParameters(0xA).encode()) == 0
     async with running_array(tmp_path, *arguments, name="again") as array:
         assert await write(await array.connect(OTHER, OTHER_ISID)) == 0
 
@@ -126,15 +132,23 @@ async def test_each_target_port_is_a_separate_nexus(tmp_path: Path, two_groups: 
         second = array.urls[1].removeprefix("iscsi://").split("/")[0].rpartition(":")
         address = second[0], int(second[2])
         paths = [await array.connect(), await IscsiSession.connect(*address, array.iqn, HOST, DEFAULT_ISID)]
-        await paths[1].execute(0, bytes(6))
-        assert await out(paths[0], REGISTER, BasicParameters(0, 0xA).encode()) == 0
-        assert await out(paths[0], RESERVE, BasicParameters(0xA).encode(), WRITE_EXCLUSIVE_REGISTRANTS_ONLY) == 0
+        await paths[1].execute(0, TEST_UNIT_READY)
+        assert await out(paths[0], PrOutAction.REGISTER, BasicParameters(0, 0xA).encode()) == 0
+        assert (
+            await out(
+                paths[0],
+                PrOutAction.RESERVE,
+                BasicParameters(0xA).encode(),
+                ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY,
+            )
+            == 0
+        )
         assert [await write(path) for path in paths] == [0, ScsiStatus.RESERVATION_CONFLICT]
         assert "the different target port makes it a different I_T nexus" in array.log
-        assert await out(paths[0], REGISTER, BasicParameters(0xA, 0xB, all_tg_pt=True).encode()) == 0
+        assert await out(paths[0], PrOutAction.REGISTER, BasicParameters(0xA, 0xB, all_tg_pt=True).encode()) == 0
         assert [await write(path) for path in paths] == [0, 0]
         target = MoveParameters(0xB, 0xC, 2, TransportId(OTHER, OTHER_ISID).encode()).encode()
-        assert await out(paths[0], REGISTER_AND_MOVE, target) == 0
+        assert await out(paths[0], PrOutAction.REGISTER_AND_MOVE, target) == 0
         _, descriptors = await full_status(paths[0])
         assert {(status.key, status.relative_target_port, status.holder) for status in descriptors} == {
             (0xB, 0, False),
@@ -152,18 +166,18 @@ async def test_preempt_and_abort_aborts_a_write_that_waits_for_data(tmp_path: Pa
         victim.command(ScsiCommandPdu(cdb=bytes(16)))  # clears the power-on unit attention
         await victim.expect(ScsiResponsePdu)
         register = BasicParameters(0, 0xA).encode()
-        cdb = bytes((0x5F, REGISTER, 0, 0, 0, 0, 0, 0, len(register))) + bytes(7)
+        cdb = pr_out_cdb(PrOutAction.REGISTER, 0, len(register)).ljust(16, b"\0")
         victim.command(ScsiCommandPdu(write=True, cdb=cdb, expected_data_transfer_length=24, data=register))
         assert (await victim.expect(ScsiResponsePdu)).status == 0
-        assert await out(winner, REGISTER, BasicParameters(0, 0xB).encode()) == 0
+        assert await out(winner, PrOutAction.REGISTER, BasicParameters(0, 0xB).encode()) == 0
         assert await write(winner, b"k" * BLOCK) == 0
         itt = victim.command(
-            ScsiCommandPdu(write=True, cdb=WRITE.ljust(16, b"\0"), expected_data_transfer_length=BLOCK)
+            ScsiCommandPdu(write=True, cdb=write_cdb(0).ljust(16, b"\0"), expected_data_transfer_length=BLOCK)
         )
         wanted = await victim.expect(R2TPdu)
-        assert await out(winner, PREEMPT_AND_ABORT, BasicParameters(0xB, 0xA).encode()) == 0
+        assert await out(winner, PrOutAction.PREEMPT_AND_ABORT, BasicParameters(0xB, 0xA).encode()) == 0
         victim.send(DataOutPdu(itt=itt, ttt=wanted.ttt, data=b"l" * BLOCK))
         victim.command(ScsiCommandPdu(cdb=bytes(16)))  # completes after the Data-Out has been processed
         response = await victim.expect(ScsiResponsePdu)
         assert response.itt != itt and decode_sense(bytes(response.data[2:])).asc_ascq == 0x2A05
-        assert bytes((await winner.execute(0, READ, data_in_length=BLOCK)).data_in) == b"k" * BLOCK
+        assert bytes((await winner.execute(0, read_cdb(0), data_in_length=BLOCK)).data_in) == b"k" * BLOCK

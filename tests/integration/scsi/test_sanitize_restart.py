@@ -7,10 +7,12 @@ import pytest
 
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.named_commands import build_command
 from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.standards.scsi_sense import SenseData, decode_sense
 from target.testing.harness.waiting import wait_until
 from tests.support.array_process import ArrayProcess
+from tests.support.cdbs import TEST_UNIT_READY, read_cdb, write_cdb
 
 MIB = 1 << 20
 SIZE = 16 * MIB
@@ -27,16 +29,20 @@ async def started(directory: Path, name: str) -> ArrayProcess:
 
 
 async def sense_of(session: IscsiSession) -> SenseData:
-    outcome = await session.execute(0, bytes.fromhex("03000000fc00"), data_in_length=252)
+    outcome = await session.execute(0, *build_command("REQUEST SENSE", read=252))
     return decode_sense(outcome.data_in)
 
 
 async def start_sanitizing(session: IscsiSession) -> None:
     for lba in range(0, SIZE // 512, 2048):
-        cdb = b"\x2a\0" + lba.to_bytes(4, "big") + b"\0\x08\0\0"
+        cdb = write_cdb(lba, 2048)
         assert not (await session.execute(0, cdb, b"secret!!" * (MIB // 8))).status
     data = Overwrite(PATTERN, 2).encode()
-    assert not (await session.execute(0, bytes((0x48, 0x81, 0, 0, 0, 0, 0, 0, len(data), 0)), data)).status
+    assert not (
+        await session.execute(
+            0, build_command("SANITIZE/OVERWRITE", immed=True, parameter_list_length=len(data)).cdb, data
+        )
+    ).status
 
 
 async def is_half_done(session: IscsiSession) -> bool:
@@ -46,7 +52,7 @@ async def is_half_done(session: IscsiSession) -> bool:
 
 
 async def read(session: IscsiSession, lun: int, lba: int, blocks: int) -> ScsiOutcome:
-    cdb = b"\x28\0" + lba.to_bytes(4, "big") + b"\0" + blocks.to_bytes(2, "big") + b"\0"
+    cdb = read_cdb(lba, blocks)
     return await session.execute(lun, cdb, data_in_length=blocks * 512)
 
 
@@ -58,7 +64,7 @@ async def test_sanitize_resumes_after_a_restart(tmp_path: Path, end: signal.Sign
         session = await array.connect()
         await start_sanitizing(session)
         await wait_until(lambda: is_half_done(session), within=20, what="more than 50 % progress")
-        await session.execute(1, bytes(6))
+        await session.execute(1, TEST_UNIT_READY)
         assert (await read(session, 1, 0, 8)).data_in == bytes(4096), "the other unit is served"
         assert decode_sense((await read(session, 0, 0, 8)).sense).progress
         if end is signal.SIGKILL:

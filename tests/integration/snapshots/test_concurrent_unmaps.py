@@ -9,10 +9,12 @@ import pytest
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.named_commands import build_command
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSites
 from storage_model.pair.states import PairState
 from storage_model.volume import UNMAP_PIECE_BYTES
-from tests.support.hand_written_sites import BLOCK, read_cdb, write_cdb
+from tests.support.cdbs import read_cdb, write_cdb
+from tests.support.hand_written_sites import BLOCK
 
 pytestmark = pytest.mark.slow
 
@@ -39,8 +41,7 @@ async def unmap(session: IscsiSession, first_mib: int, length_mib: int) -> None:
     """Unmap a range except for its first block, so that it does not begin at a region of the snapshot."""
     first = first_mib * MIB // BLOCK + 1
     count = length_mib * MIB // BLOCK - 1
-    descriptor = bytes.fromhex("0016 0010 00000000") + first.to_bytes(8) + count.to_bytes(4) + bytes(4)
-    await execute(session, 0, bytes.fromhex("42 00 00000000 00 0018 00"), descriptor)
+    await execute(session, 0, *build_command("UNMAP", lba=first, blocks=count))
 
 
 @pytest.mark.parametrize("host_site", ["berlin", "paris"], ids=["at_p_vol", "at_s_vol"])

@@ -49,8 +49,8 @@ class Site(ArrayProgram):
 
     def disk(self, host: str, lun: int) -> Device:
         url = f"iscsi://127.0.0.1:{self.port}/{self.iqn}/{lun}"
-        device = self._devices.enter_context(Device(url, host, clear_unit_attention=False))
-        device.block_size = 512  # a READ CAPACITY would get the errors that the tests expect
+        # Without the block size, a READ CAPACITY would get the errors that the tests expect.
+        device = self._devices.enter_context(Device(url, host, clear_unit_attention=False, block_size=512))
         device.send("TEST UNIT READY")
         return device
 

@@ -18,10 +18,12 @@ import pytest
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.named_commands import build_command
 from storage_model.standards.scsi_task import ScsiStatus
 from target.api.client import Unreachable
 from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import read_cdb, write_cdb
 from tests.support.management import manage, reattach
 
 HOST = "iqn.2026-11.org.example:host"
@@ -84,11 +86,12 @@ class Campaign:
                 index = self.random.randrange(CHUNKS // WRITERS)
                 stamp = next(self.stamps) * (self.random.random() < 0.9)
                 history.append((*history[-1][:index], stamp, *history[-1][index + 1 :]))
-                extent = (index * WRITERS + writer) * CHUNK_BYTES // 512, 0, CHUNK_BYTES // 512, 0
+                lba = (index * WRITERS + writer) * CHUNK_BYTES // 512
                 if stamp:
-                    await execute(session, 0, struct.pack(">BBIBHB", 0x2A, 0, *extent), make_chunk(stamp))
+                    await execute(session, 0, write_cdb(lba, CHUNK_BYTES // 512), make_chunk(stamp))
                 else:  # WRITE SAME with UNMAP
-                    await execute(session, 0, struct.pack(">BBIBHB", 0x41, 8, *extent), bytes(512))
+                    cdb = build_command("WRITE SAME(10)", lba=lba, blocks=CHUNK_BYTES // 512, unmap=True).cdb
+                    await execute(session, 0, cdb, bytes(512))
                 self.acknowledged[writer] = len(history) - 1
                 self.counts["write"] += 1
                 await asyncio.sleep(self.random.random() / 100)  # leaves some regions unchanged between snapshots
@@ -101,7 +104,7 @@ class Campaign:
         session = await self.array.connect(host)
         length = CHUNKS * CHUNK_BYTES
         try:
-            data = await execute(session, lun, struct.pack(">BBIBHB", 0x28, 0, 0, 0, length // 512, 0), length=length)
+            data = await execute(session, lun, read_cdb(0, length // 512), length=length)
         finally:
             with suppress(SessionError):
                 await session.logout()

@@ -11,11 +11,12 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import PointRestore
-from storage_model.standards.scsi_sanitize import SANITIZE_IMMED, Overwrite, Sanitize
+from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
 from target.array.array import Array
@@ -304,7 +305,7 @@ async def execute(array: Array, cdb: bytes, data: bytes = b"") -> None:
 async def start_sanitize(array: Array) -> None:
     data = Overwrite(b"\xaa").encode()
     await array.server.execute(ScsiTask(NEXUS, 0, 1, bytes(16), b""))  # clears the unit attention
-    await execute(array, bytes((0x48, SANITIZE_IMMED | Sanitize.OVERWRITE, 0, 0, 0, 0, 0, 0, len(data), 0)), data)
+    await execute(array, build_command("SANITIZE/OVERWRITE", immed=True, write=data).cdb, data)
 
 
 @pytest.mark.parametrize("is_resumed", [False, True])

@@ -14,7 +14,8 @@ from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite
 from target.api.health_report import Level
 from target.replication.witness.key_file import KeyDatabase
 from target.testing.harness.waiting import wait_until
-from tests.support.hand_written_sites import BLOCK, write_cdb
+from tests.support.cdbs import write_cdb
+from tests.support.hand_written_sites import BLOCK
 
 
 def copy_like_rsync(source: Path, copy: Path) -> None:

@@ -19,8 +19,7 @@ from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pyscsi_commands import Reserve6
 from pairvol.testing import IscsiArray, running_witness, start_array
 from storage_model.errors import UserError
-
-READ_10 = bytes.fromhex("28000000000000000100")
+from tests.support.cdbs import TEST_UNIT_READY, read_cdb
 
 
 @pytest.fixture
@@ -88,10 +87,10 @@ async def test_array_is_usable_from_an_async_test(array: IscsiArray) -> None:
     """The array runs its own event loop, so the test's loop is free to run the initiator."""
     host, _, port = array.url.split("/")[2].partition(":")
     session = await IscsiSession.connect(host, int(port), array.url.split("/")[3], "iqn.2026-11.org.example:a")
-    assert (await session.execute(0, bytes(6))).status in (0, 2)
+    assert (await session.execute(0, TEST_UNIT_READY)).status in (0, 2)
     array.drop_sessions()
     with pytest.raises(SessionError):
-        await session.execute(0, READ_10, b"", 512)
+        await session.execute(0, read_cdb(0), b"", 512)
     session.close()
 
 

@@ -6,14 +6,14 @@ import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
+from initiator_shim.named_commands import build_command
 from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
-from tests.support.hand_written_sites import write_cdb
+from tests.support.cdbs import READ_CAPACITY_10, SYNCHRONIZE_CACHE, read_cdb, write_cdb
 from tests.support.loop_device import LOOP_BYTES, AttachLoop
 
 BLOCKS = 512
 """Blocks per command: more than the array reads from the page cache in one piece."""
-UNMAP_BLOCK_8 = bytes.fromhex("0016 0010 00000000 0000000000000008 00000008 00000000")
 
 
 async def test_a_device_is_served_and_grows(
@@ -26,9 +26,9 @@ async def test_a_device_is_served_and_grows(
         session = await array.connect()
         data = os.urandom(BLOCKS * 512)
         assert (await session.execute(0, write_cdb(0, BLOCKS), data)).status == 0
-        assert (await session.execute(0, b"\x42" + bytes(6) + b"\0\x18\0", UNMAP_BLOCK_8)).status == 0
-        assert (await session.execute(0, b"\x35" + bytes(9))).status == 0
-        read = b"\x28" + bytes(6) + BLOCKS.to_bytes(2, "big") + b"\0"
+        assert (await session.execute(0, *build_command("UNMAP", lba=8, blocks=8))).status == 0
+        assert (await session.execute(0, SYNCHRONIZE_CACHE)).status == 0
+        read = read_cdb(0, BLOCKS)
         found = (await session.execute(0, read, data_in_length=len(data))).data_in
         assert found == data[:4096] + bytes(4096) + data[8192:] == (tmp_path / "disk.img").read_bytes()[: len(data)]
 
@@ -36,7 +36,7 @@ async def test_a_device_is_served_and_grows(
         subprocess.run([require_tool("losetup"), "--set-capacity", device], check=True)
         os.kill(array.process.pid, signal.SIGHUP)
         await wait_until(lambda: "volume lv has grown" in array.log, what="the growth")
-        while (capacity := await session.execute(0, b"\x25" + bytes(9), data_in_length=8)).status:
+        while (capacity := await session.execute(0, READ_CAPACITY_10, data_in_length=8)).status:
             pass  # unit attentions
         assert int.from_bytes(capacity.data_in[:4]) + 1 == 2 * LOOP_BYTES // 512
         await session.logout()

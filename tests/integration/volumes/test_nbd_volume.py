@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.errors import UserError
 from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import PairState
@@ -208,7 +209,7 @@ async def test_atomic_write_to_a_secondary_is_completed_or_reported_after_both_s
     slowly = "--filter=blocksize", "--filter=delay", "file", server.file, "maxdata=4096", "delay-write=50ms"
     await server.start("nbdkit", *slowly)
     data = X * 64
-    write_atomic = bytes.fromhex(f"9c00 0000000000000000 0000 {len(data) // 512:04x} 0000")
+    write_atomic = build_command("WRITE ATOMIC(16)", blocks=len(data) // 512).cdb
     async with HandWrittenSites(tmp_path, []) as arrays:
         a = arrays.a
         b = arrays.b

@@ -12,28 +12,26 @@ import pytest
 
 from initiator_shim.initiator.session_errors import SessionLost
 from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.named_commands import build_command
 from initiator_shim.pair_client import PairCommandFailed
 from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
-from tests.support.hand_written_sites import HandWrittenSites, write_cdb
+from tests.support.cdbs import TEST_UNIT_READY, read_cdb, write_cdb
+from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 
 PORTAL = "--portal", "127.0.0.1:0"
 SLOWEST_SECONDS = 0.25
 """Latency limit, with a wide margin for a busy CPU. An idle machine gives 0.01 s."""
-READ = b"\x28" + bytes(7) + b"\x08\0"
-FUA = 0x08
 HUNG = {
     "batched writes": [(write_cdb(lba, 8), PAGE) for lba in range(0, 64, 8)],
     "a long write": [(write_cdb(0, 512), bytes(256 << 10))],
     "a write into a page": [(write_cdb(1, 1), bytes(512))],
-    "a durable write": [(bytes((0x2A, FUA)) + write_cdb(0, 8)[2:], PAGE)],
-    "UNMAP": [
-        (bytes((0x42, *bytes(6), 0, 24, 0)), bytes((0, 22, 0, 16, *bytes(4), *bytes(8), *bytes(3), 8, *bytes(4)))),
-    ],
+    "a durable write": [(write_cdb(0, 8, fua=True), PAGE)],
+    "UNMAP": [build_command("UNMAP", lba=0, blocks=8)[:2]],
 }
 """Commands for the stalled volume, each with its data."""
 
@@ -44,7 +42,7 @@ async def slowest(session: IscsiSession, lun: int, seconds: float) -> float:
     end = time.monotonic() + seconds
     while (begun := time.monotonic()) < end:
         assert (await session.execute(lun, write_cdb(0, 8), PAGE)).status == 0
-        assert (await session.execute(lun, READ, data_in_length=len(PAGE))).status == 0
+        assert (await session.execute(lun, read_cdb(0, 8), data_in_length=len(PAGE))).status == 0
         longest = max(longest, time.monotonic() - begun)
     return longest
 
@@ -61,7 +59,7 @@ async def test_stalled_disk_delays_only_its_own_volume(
         other = await array.connect(isid=bytes.fromhex("00023d0000bb"))
         for each in (session, other):
             for lun in range(3):
-                await each.execute(lun, bytes(6))  # unit attentions
+                await each.execute(lun, TEST_UNIT_READY)  # unit attentions
                 assert (await each.execute(lun, write_cdb(0, 8), PAGE)).status == 0
         with frozen(require_tool("fsfreeze"), disk):
             hung = [asyncio.create_task(session.execute(0, *command)) for command in HUNG[kind]]
@@ -137,7 +135,7 @@ async def test_sigterm_closes_sessions_and_waits_for_the_stalled_disk(
     volumes = "--volume", f"4MiB,file={disk / 'hung.img'}", "--volume", "4MiB"
     async with running_array(tmp_path, *PORTAL, *volumes) as array:
         session = await array.connect()
-        await session.execute(1, bytes(6))  # unit attention
+        await session.execute(1, TEST_UNIT_READY)  # unit attention
         with frozen(require_tool("fsfreeze"), disk):
             hung = asyncio.create_task(session.execute(0, write_cdb(0, 8), PAGE))
             assert await slowest(session, 1, 0.1) < SLOWEST_SECONDS

@@ -5,18 +5,18 @@ from pathlib import Path
 
 import pytest
 
+from initiator_shim.named_commands import build_command
+from storage_model.standards.scsi_pages import unmap_parameter_list
 from storage_model.standards.scsi_sense import decode_sense
 from tests.support.array_process import running_array
-from tests.support.scsi_codecs import unmap_parameter_list
+from tests.support.cdbs import TEST_UNIT_READY, read_cdb, write_cdb
 
 ANY = ("--portal", "127.0.0.1:0")
 MIB = 1 << 20
-READ_CAPACITY_16 = bytes.fromhex("9e10 0000000000000000 00000020 0000")
-READ_FIRST = bytes.fromhex("2800 00000000 00 0008 00")
-WRITE_FIRST = bytes.fromhex("2a00 00000000 00 0008 00")
-UNMAP_FIRST = bytes.fromhex("4200 00000000 00 0018 00")
-EJECT = bytes.fromhex("1b0000000200")
-LOAD = bytes.fromhex("1b0000000300")
+READ_CAPACITY_16 = build_command("READ CAPACITY(16)", read=32).cdb
+UNMAP_FIRST = build_command("UNMAP", parameter_list_length=24).cdb
+EJECT = build_command("START STOP UNIT", loej=True).cdb
+LOAD = build_command("START STOP UNIT", loej=True, start=True).cdb
 
 
 async def test_full_volume_allocates_space_and_thin_volume_frees_it(tmp_path: Path) -> None:
@@ -27,16 +27,16 @@ async def test_full_volume_allocates_space_and_thin_volume_frees_it(tmp_path: Pa
     async with running_array(tmp_path, *ANY, *arguments) as array:
         assert (thin.stat().st_blocks, full.stat().st_blocks * 512 >= MIB) == (0, True)
         session = await array.connect()
-        await session.execute(1, bytes(6))
+        await session.execute(1, TEST_UNIT_READY)
         for lun in (0, 1):
-            assert (await session.execute(lun, WRITE_FIRST, b"d" * 4096)).status == 0
+            assert (await session.execute(lun, write_cdb(0, 8), b"d" * 4096)).status == 0
         assert (await session.execute(0, READ_CAPACITY_16, b"", 32)).data_in[14] == 0xC0
         assert (await session.execute(1, READ_CAPACITY_16, b"", 32)).data_in[14] == 0
         assert (await session.execute(0, UNMAP_FIRST, parameters)).status == 0
         refused = await session.execute(1, UNMAP_FIRST, parameters)
         assert decode_sense(refused.sense).asc_ascq == 0x2000
-        assert (await session.execute(0, READ_FIRST, b"", 4096)).data_in == bytes(4096)
-        assert (await session.execute(1, READ_FIRST, b"", 4096)).data_in == b"d" * 4096
+        assert (await session.execute(0, read_cdb(0, 8), b"", 4096)).data_in == bytes(4096)
+        assert (await session.execute(1, read_cdb(0, 8), b"", 4096)).data_in == b"d" * 4096
         await session.logout()
     assert (thin.stat().st_blocks, full.stat().st_blocks * 512 >= MIB) == (0, True)
 
@@ -51,14 +51,14 @@ async def test_a_write_protected_file_is_served_by_several_arrays(tmp_path: Path
             arguments = (*ANY, "--volume", f"file={image},write-protected,removable")
             array = await stack.enter_async_context(running_array(tmp_path, *arguments, name=name))
             session = await array.connect()
-            assert (await session.execute(0, bytes.fromhex("120000006000"), b"", 96)).data_in[1] == 0x80
-            assert (await session.execute(0, READ_FIRST, b"", 4096)).data_in == b"i" * 4096
-            refused = decode_sense((await session.execute(0, WRITE_FIRST, bytes(4096))).sense)
+            assert (await session.execute(0, *build_command("INQUIRY", read=96))).data_in[1] == 0x80
+            assert (await session.execute(0, read_cdb(0, 8), b"", 4096)).data_in == b"i" * 4096
+            refused = decode_sense((await session.execute(0, write_cdb(0, 8), bytes(4096))).sense)
             assert (refused.sense_key, refused.asc_ascq) == (0x7, 0x2700)
             assert (await session.execute(0, EJECT)).status == 0
-            assert decode_sense((await session.execute(0, READ_FIRST, b"", 4096)).sense).asc_ascq == 0x3A00
+            assert decode_sense((await session.execute(0, read_cdb(0, 8), b"", 4096)).sense).asc_ascq == 0x3A00
             assert (await session.execute(0, LOAD)).status == 0
-            assert (await session.execute(0, READ_FIRST, b"", 4096)).data_in == b"i" * 4096
+            assert (await session.execute(0, read_cdb(0, 8), b"", 4096)).data_in == b"i" * 4096
             await session.logout()
     assert image.read_bytes() == b"i" * MIB
 
@@ -86,12 +86,12 @@ memory = true
     arguments = ("--config", str(tmp_path / "array.toml"), "--state-dir", str(tmp_path / "state"))
     async with running_array(tmp_path, *arguments) as array:
         session = await array.connect()
-        await session.execute(1, bytes(6))
+        await session.execute(1, TEST_UNIT_READY)
         capacity = (await session.execute(0, READ_CAPACITY_16, b"", 32)).data_in
         assert (int.from_bytes(capacity[8:12], "big"), capacity[13], capacity[14]) == (4096, 0, 0)
         capacity = (await session.execute(1, READ_CAPACITY_16, b"", 32)).data_in
         assert (int.from_bytes(capacity[8:12], "big"), capacity[13], capacity[14]) == (512, 3, 0xC0)
-        refused = await session.execute(1, WRITE_FIRST, bytes(4096))
+        refused = await session.execute(1, write_cdb(0, 8), bytes(4096))
         assert decode_sense(refused.sense).asc_ascq == 0x2700
         await session.logout()
     assert (tmp_path / "state" / "full.img").stat().st_blocks * 512 >= MIB

@@ -9,11 +9,10 @@ import pytest
 
 from target.testing.harness.processes import ROOT
 from tests.support.array_process import running_array
-from tests.support.hand_written_sites import write_cdb
+from tests.support.cdbs import TEST_UNIT_READY, read_cdb, write_cdb
 from tests.support.management import local_cli
 
 ANY = ("--portal", "127.0.0.1:0")
-READ = b"\x28" + bytes(7) + b"\x01\0"
 
 
 def startup_error(*arguments: str, directory: Path) -> str:
@@ -28,7 +27,7 @@ def startup_error(*arguments: str, directory: Path) -> str:
 async def write_block(directory: Path, *arguments: str, data: bytes, lun: int = 0) -> None:
     async with running_array(directory, *ANY, *arguments) as array:
         session = await array.connect()
-        await session.execute(lun, bytes(6))
+        await session.execute(lun, TEST_UNIT_READY)
         assert (await session.execute(lun, write_cdb(0, 1), data * 512)).status == 0
         await session.logout()
 
@@ -36,8 +35,8 @@ async def write_block(directory: Path, *arguments: str, data: bytes, lun: int = 
 async def read(directory: Path, *arguments: str, lun: int = 0) -> bytes:
     async with running_array(directory, *ANY, *arguments) as array:
         session = await array.connect()
-        await session.execute(lun, bytes(6))
-        data = (await session.execute(lun, READ, data_in_length=512)).data_in
+        await session.execute(lun, TEST_UNIT_READY)
+        data = (await session.execute(lun, read_cdb(0), data_in_length=512)).data_in
         await session.logout()
         return bytes(data[:1])
 

@@ -42,7 +42,8 @@ from tests.simulation.management.steps import (
 )
 from tests.simulation.management.world import MACHINES, START_SECONDS, World
 from tests.simulation.witness import WITNESS
-from tests.support.hand_written_sites import BLOCK, read_cdb
+from tests.support.cdbs import read_cdb
+from tests.support.hand_written_sites import BLOCK
 
 SCENARIOS: list[Scenario] = []
 _TIMEOUT_SECONDS = 5.0

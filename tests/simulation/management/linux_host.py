@@ -10,17 +10,18 @@ from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.command_executor import execute_with_ua_retry, parse_sense
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.named_commands import build_command
 from storage_model.options.address import split_address
 from storage_model.options.secret import Secret
+from storage_model.standards.scsi_mode import ALL_PAGES
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.simulation.event_loop import Process
 from tests.simulation.management.world import World
-from tests.support.cdbs import write_cdb
+from tests.support.cdbs import TEST_UNIT_READY, write_cdb
 from tests.support.hand_written_sites import BLOCK
 
-TEST_UNIT_READY = bytes(6)
 CHECK_SECONDS = 5.0
-_MODE_SENSE = bytes.fromhex("1a 00 3f 00 04 00")
+_MODE_SENSE = build_command("MODE SENSE(6)", page_code=ALL_PAGES, read=4).cdb
 _IN_TRANSITION = 0x040A
 _ISID = b"\x80\0\0\0\0\1"
 _LOGIN_SECONDS = 2.0

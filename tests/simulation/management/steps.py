@@ -14,7 +14,8 @@ from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.simulation.event_loop import Process
 from tests.simulation.management.world import START_SECONDS, VAULT, World
-from tests.support.hand_written_sites import BLOCK, read_cdb, write_cdb
+from tests.support.cdbs import read_cdb, write_cdb
+from tests.support.hand_written_sites import BLOCK
 
 Scenario = Callable[[World], Coroutine[Any, Any, None]]
 SIZE_BYTES = 1 << 20

@@ -11,15 +11,15 @@ import pytest
 from storage_model.pair.timeouts import STOP_PATH_CHANGE_SECONDS, STOP_PATH_RETURN_SECONDS
 from target.array import departure
 from target.replication.replica import failover_state
-from tests.simulation.management.linux_host import CHECK_SECONDS, TEST_UNIT_READY, LinuxHost
+from tests.simulation.management.linux_host import CHECK_SECONDS, LinuxHost
 from tests.simulation.management.steps import GOOD_DATA, Scenario, fill, query
 from tests.simulation.management.world import ADDRESSES, World
+from tests.support.cdbs import RESERVE_6, TEST_UNIT_READY
 
 Simulate = Callable[[Scenario], None]
 ACTIVE = "--active-active"
 PASSIVE = "--active-passive --auto-failover"
 BOTH = ("berlin", "paris")
-RESERVE_6 = b"\x16" + bytes(5)
 
 
 async def add_volumes(world: World, mode: str, *names: str) -> None:

@@ -17,8 +17,8 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.simulation.event_loop import Process
 from tests.simulation.management.world import World
-from tests.support.cdbs import write_cdb
-from tests.support.hand_written_sites import BLOCK, read_cdb
+from tests.support.cdbs import read_cdb, write_cdb
+from tests.support.hand_written_sites import BLOCK
 
 _SLOTS = 3
 """The number of blocks that the host writes in each volume. Each is in another region."""

@@ -13,12 +13,9 @@ from storage_model.protocol.pair_cdb import PAIR_CONTROL_OUT
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from storage_model.volume import Buffer
 from target.scsi.unit.task import ScsiTask
+from tests.support.cdbs import RESERVE_6, write_cdb
 from tests.support.two_sites.array import Site, block, no_delay, sleep
 from tests.support.two_sites.pairs import Group
-
-RESERVE = bytes([0x16, *bytes(5)])
-RELEASE = bytes([0x17, *bytes(5)])
-WRITE = bytes([0x2A, *bytes(7), 1, 0])
 
 
 class Session:
@@ -50,12 +47,12 @@ class Host(Session):
         return (await execute_with_ua_retry(self, 0, cdb, data, 0, 1)).status == ScsiStatus.GOOD
 
     async def reserve(self) -> bool:
-        if not await self.send(RESERVE):
+        if not await self.send(RESERVE_6):
             return False
         return (await arbitrate(self.shim, self.nexus, 0, LoopDeadline(3), lambda: True)).has_won
 
     async def write(self, text: str = "") -> bool:
-        return await self.send(WRITE, block(text))
+        return await self.send(write_cdb(0), block(text))
 
     async def reset(self, function: TaskFunction = TaskFunction.LOGICAL_UNIT_RESET) -> None:
         await self.site.server.manage_tasks(self.nexus, function, 0, 0)

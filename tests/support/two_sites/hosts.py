@@ -4,14 +4,15 @@ import asyncio
 
 from storage_model.standards.scsi_task import ScsiStatus
 from target.scsi.unit.task import ScsiTask, TaskOutcome
+from tests.support.cdbs import RELEASE_6, RESERVE_6, read_cdb, write_cdb
 from tests.support.two_sites.array import Site, block
 from tests.support.two_sites.pairs import InMemorySites
 
 
-async def execute(site: Site, cdb: str, data: bytes = b"") -> TaskOutcome:
-    """Execute a CDB given in hex, retrying on BUSY and unit attentions as a host does."""
+async def execute(site: Site, cdb: bytes, data: bytes = b"") -> TaskOutcome:
+    """Execute a CDB, retrying on BUSY and unit attentions as a host does."""
     while True:
-        task = ScsiTask(site.nexus(), site.lu.lun, 1, bytes.fromhex(cdb), data, 1 << 20)
+        task = ScsiTask(site.nexus(), site.lu.lun, 1, cdb, data, 1 << 20)
         # A task of its own lets the arrays run before each attempt. Since Python 3.12, wait_for() creates none.
         outcome = await asyncio.wait_for(asyncio.create_task(site.server.execute(task)), 10)
         attention = outcome.status is ScsiStatus.CHECK_CONDITION and outcome.sense[2] & 0x0F == 6
@@ -20,11 +21,11 @@ async def execute(site: Site, cdb: str, data: bytes = b"") -> TaskOutcome:
 
 
 async def write(site: Site, lba: int, text: str) -> bool:
-    return (await execute(site, f"2a00{lba:08x}00000100", block(text))).status is ScsiStatus.GOOD
+    return (await execute(site, write_cdb(lba), block(text))).status is ScsiStatus.GOOD
 
 
 async def read(site: Site, lba: int) -> str | None:
-    outcome = await execute(site, f"2800{lba:08x}00000100")
+    outcome = await execute(site, read_cdb(lba))
     return bytes(outcome.data_in).rstrip(b"\0").decode() if outcome.status is ScsiStatus.GOOD else None
 
 
@@ -32,15 +33,15 @@ async def reserve(site: Site) -> bool:
     """Send RESERVE(6) from the site's host, which logs in first if necessary. Return True for GOOD."""
     if not site.server.is_logged_in(site.nexus()):
         site.server.nexus_established(site.nexus())
-    return (await execute(site, "160000000000")).status is ScsiStatus.GOOD
+    return (await execute(site, RESERVE_6)).status is ScsiStatus.GOOD
 
 
 async def release(site: Site) -> None:
-    assert (await execute(site, "170000000000")).status is ScsiStatus.GOOD
+    assert (await execute(site, RELEASE_6)).status is ScsiStatus.GOOD
 
 
 async def write_with_retry(pair: InMemorySites, site: Site, lba: int, text: str) -> None:
     """Write one block, retrying on NOT READY, ALUA transition (2/04/0A) as Linux does."""
-    while (outcome := await execute(site, f"2a00{lba:08x}00000100", block(text))).status is not ScsiStatus.GOOD:
+    while (outcome := await execute(site, write_cdb(lba), block(text))).status is not ScsiStatus.GOOD:
         assert outcome.sense[2] & 0x0F == 2 and outcome.sense[12:14] == b"\x04\x0a"
         await pair.quiet()

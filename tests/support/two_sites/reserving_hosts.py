@@ -5,21 +5,18 @@ from typing import Protocol
 
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState
-from storage_model.reservations.persistent import PersistentReservation
+from storage_model.reservations.persistent import PersistentReservation, ReservationType
 from storage_model.reservations.replicated import ReservationUpdate, target_port_offset, translate_ports
 from storage_model.reservations.unit import Exclusion
+from storage_model.standards.scsi_cdb import PrInAction, PrOutAction
 from storage_model.standards.scsi_persistent_reservation import BasicParameters
-from storage_model.standards.scsi_sense import AscAscq, decode_sense
+from storage_model.standards.scsi_sense import AscAscq, SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from target.scsi.unit.task import ScsiTask, TaskOutcome
+from tests.support.cdbs import READ_CAPACITY_10, pr_in_cdb, pr_out_cdb
 from tests.support.two_sites.array import Site
 from tests.support.virtual_time import assert_always
 
-REGISTER, RESERVE, RELEASE, CLEAR, PREEMPT, PREEMPT_AND_ABORT, REGISTER_AND_IGNORE = range(7)
-WRITE_EXCLUSIVE = 1
-EXCLUSIVE_ACCESS = 3
-WRITE_EXCLUSIVE_REGISTRANTS_ONLY = 5
-UNIT_ATTENTION = 6
 GOOD = ScsiStatus.GOOD
 CONFLICT = ScsiStatus.RESERVATION_CONFLICT
 UNREACHABLE = (2, 0x8010)
@@ -27,8 +24,6 @@ IN_DOUBT = (2, 0x8011)
 NO_VOTE = (2, 0x8012)
 NOT_CURRENT = (2, 0x0400)
 PATH_UNAVAILABLE = (2, 0x040C)
-READ = bytes.fromhex("28000000000000000100")
-WRITE = bytes.fromhex("2a000000000000000100")
 
 Answer = ScsiStatus | tuple[int, int]
 """A status, or the sense key and ASC/ASCQ of a CHECK CONDITION."""
@@ -81,21 +76,23 @@ class Host:
         self, action: int, action_key: int = 0, kind: int = 0, *, key: int | None = None, all_ports: bool = False
     ) -> Answer:
         data = BasicParameters(self.key if key is None else key, action_key, all_tg_pt=all_ports).encode()
-        return await self.answer(bytes((0x5F, action, kind, 0, 0)) + len(data).to_bytes(4, "big"), data)
+        return await self.answer(pr_out_cdb(action, kind, len(data)), data)
 
     async def register(self) -> Answer:
-        return await self.out(REGISTER, self.key, key=0)
+        return await self.out(PrOutAction.REGISTER, self.key, key=0)
 
-    async def reserve(self, kind: int = EXCLUSIVE_ACCESS) -> Answer:
-        return await self.out(RESERVE, kind=kind)
+    async def reserve(self, kind: int = ReservationType.EXCLUSIVE_ACCESS) -> Answer:
+        return await self.out(PrOutAction.RESERVE, kind=kind)
 
-    async def preempt(self, victim: "Host", kind: int = EXCLUSIVE_ACCESS, action: int = PREEMPT) -> Answer:
+    async def preempt(
+        self, victim: "Host", kind: int = ReservationType.EXCLUSIVE_ACCESS, action: int = PrOutAction.PREEMPT
+    ) -> Answer:
         return await self.out(action, victim.key, kind)
 
     async def take_unit_attentions(self) -> list[int]:
         """Drain the pending unit attentions with READ CAPACITY and return their ASC/ASCQ values."""
         attentions = []
-        while isinstance(answer := await self.answer(b"\x25"), tuple) and answer[0] == UNIT_ATTENTION:
+        while isinstance(answer := await self.answer(READ_CAPACITY_10), tuple) and answer[0] == SenseKey.UNIT_ATTENTION:
             attentions.append(answer[1])
         return attentions
 
@@ -114,7 +111,7 @@ class Host:
 
     async def keys(self) -> tuple[int, list[int]] | tuple[int, int]:
         """Send READ KEYS. Return PRGENERATION and the sorted keys, or the sense key and ASC/ASCQ on failure."""
-        answer = await self.answer(read := bytes.fromhex("5e0000000000000fff"))
+        answer = await self.answer(read := pr_in_cdb(PrInAction.READ_KEYS, 4095))
         if isinstance(answer, tuple):
             return answer
         data = bytes((await self.run(read)).data_in)

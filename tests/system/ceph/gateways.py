@@ -12,10 +12,6 @@ from tests.system.ceph.small_ceph import SmallCeph
 
 X = b"x" * 512
 Y = b"y" * 512
-REGISTER = 0
-RESERVE = 1
-PREEMPT_AND_ABORT = 5
-RESERVE_6 = b"\x16" + bytes(5)
 
 
 class Gateways:

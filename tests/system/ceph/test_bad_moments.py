@@ -11,13 +11,15 @@ from unittest.mock import create_autospec
 import pytest
 
 from storage_model.errors import UserError
+from storage_model.standards.scsi_cdb import PrOutAction
 from target.ceph import membership
 from target.ceph.gateway import Gateway
 from target.ceph.rbd_image import RbdImage
 from target.ceph.record import GatewayHeartbeat, GatewayMember
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import RELEASE_6, RESERVE_6, TEST_UNIT_READY, pr_out_cdb
 from tests.support.disk_user import GOOD, SECONDS, STANDBY, TRY_AGAIN
-from tests.system.ceph.gateways import REGISTER, RESERVE_6, Gateways, X, Y
+from tests.system.ceph.gateways import Gateways, X, Y
 
 pytestmark = pytest.mark.slow
 
@@ -42,7 +44,7 @@ async def test_takeover_waits_while_another_client_holds_the_lock(gateways: Gate
     await other.lock()
     gateways.send(2, signal.SIGCONT)
     await wait_until(lambda: "in use by a client" in gateways.arrays[2].log, within=SECONDS, what="its line")
-    assert await two.execute(bytes(6)) in (GOOD, TRY_AGAIN)
+    assert await two.execute(TEST_UNIT_READY) in (GOOD, TRY_AGAIN)
     await other.close()
     await two.until(GOOD)
     assert await two.write(0, X) == GOOD
@@ -74,7 +76,7 @@ async def test_fenced_gateway_does_not_report_a_released_reservation(gateways: G
     assert await one.write(0, X) == await two.execute(RESERVE_6) == GOOD
     gateways.send(1, signal.SIGSTOP)
     await two.until(GOOD)
-    assert await two.execute(b"\x17" + bytes(5)) == GOOD
+    assert await two.execute(RELEASE_6) == GOOD
     gateways.send(1, signal.SIGCONT)
     assert await one.write(0, Y) in (STANDBY, TRY_AGAIN)
 
@@ -84,7 +86,7 @@ async def test_all_tg_pt_registers_on_every_gateway_after_a_heartbeat_timeout(ga
     two = await gateways.start(2)
     await two.keys()
     gateways.send(2, signal.SIGSTOP)
-    register = struct.pack(">BB3xIx", 0x5F, REGISTER, 24), struct.pack(">QQ4xB3x", 0, 7, 4)
+    register = pr_out_cdb(PrOutAction.REGISTER), struct.pack(">QQ4xB3x", 0, 7, 4)
     registered = asyncio.create_task(two.execute(*register))
     await wait_until(lambda: "its heartbeat timed out" in gateways.arrays[1].log, within=SECONDS, what="the silence")
     gateways.send(2, signal.SIGCONT)

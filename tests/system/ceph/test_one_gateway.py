@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from scripts.harness.configuration import PairSpec
 from scripts.libiscsi_suite.kinds import Kind
 from scripts.libiscsi_suite.suite_run import Tool, list_tests, run_kind
@@ -28,6 +29,7 @@ from target.ceph.record import GatewayMember
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from target.volumes.network_volume import DoneCallback
+from tests.support.cdbs import TEST_UNIT_READY
 from tests.support.cli import cli
 from tests.support.disk_user import GOOD, NO_MEDIUM, NO_SPACE, SECONDS, TRY_AGAIN, result_of
 from tests.support.hand_written_sites import HandWrittenSites
@@ -78,7 +80,7 @@ async def test_writes_unmap_and_resize_are_reflected_in_data_and_extents(gateway
     assert await host.extents(OBJECT) == [(OBJECT, 8, True), (OBJECT + 8, 15 * OBJECT - 8, False)]
     gateways.ceph.run("rbd", "resize", "--size", "1T", gateways.image)
     await wait_until(lambda: "has grown" in gateways.arrays[1].log, within=SECONDS, what="the growth")
-    assert result_of(await host.session.execute(0, bytes(6))) == (6, 0x2A09)
+    assert result_of(await host.session.execute(0, TEST_UNIT_READY)) == (6, 0x2A09)
     assert await host.blocks() == 1 << 31 and await host.write((1 << 31) - 8, X) == GOOD
     assert await host.extents(2 * OBJECT) == [(2 * OBJECT, 4097 * OBJECT, False)]  # as far as one query goes
 
@@ -166,7 +168,7 @@ async def test_stalled_ceph_gives_retryable_error_and_spares_other_volumes(gatew
         for number in OSDS:
             gateways.ceph.signal_osd(number, signal.SIGSTOP)
         waiting = asyncio.create_task(host.write(0, X))
-        assert (await host.session.execute(1, b"\x12\0\0\0\x24\0", b"", 36)).status == GOOD and not waiting.done()
+        assert (await host.session.execute(1, *build_command("INQUIRY", read=36))).status == GOOD and not waiting.done()
         async with asyncio.timeout(29):  # Linux aborts a command after 30 s
             await stopping.arrays[2].end_by(signal.SIGTERM)
             assert await waiting == TRY_AGAIN
@@ -187,7 +189,8 @@ async def test_removed_image_fails_permanently(gateways: Gateways) -> None:
     gateways.send(1, signal.SIGCONT)
     await host.until(NO_MEDIUM)
     assert await host.write(0, X) == NO_MEDIUM and "the image was replaced" in gateways.arrays[1].log
-    assert await host.execute(b"\x1b" + bytes(5)) == NO_MEDIUM, "STOP must fail if it cannot reach other gateways"
+    stop = build_command("START STOP UNIT", start=False).cdb
+    assert await host.execute(stop) == NO_MEDIUM, "STOP must fail if it cannot reach other gateways"
 
 
 async def test_atomic_write_fails_if_rolled_back_while_in_flight(

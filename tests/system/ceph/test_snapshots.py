@@ -3,13 +3,13 @@
 import asyncio
 import json
 import random
-import struct
 from contextlib import suppress
 from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
@@ -23,9 +23,10 @@ from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.interfaces import SnapshotLost
 from target.snapshots.rollback import SnapshotRollback
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import read_cdb
 from tests.support.cli import cli
 from tests.support.disk_user import GOOD, SECONDS
-from tests.support.hand_written_sites import HandWrittenSites, read_cdb
+from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.management import local_cli
 from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
 from tests.system.ceph.gateways import Gateways
@@ -199,6 +200,6 @@ async def test_snapshot_of_a_shared_image_survives_a_failover_but_not_a_sanitize
         return bytes((await backup.execute(lun, read_cdb(0, 8), b"", len(X))).data_in)
 
     assert await wait_until(read_export, within=SECONDS, what="the export") == X
-    assert await two.execute(struct.pack(">BB8x", 0x48, 0x02)) == GOOD  # SANITIZE, BLOCK ERASE
+    assert await two.execute(build_command("SANITIZE/BLOCK ERASE").cdb) == GOOD
     assert await list_rbd_snapshots(gateways) == [] and await read_export() == b""
     assert "invalid" in await succeed(state, "snapshot", "list")

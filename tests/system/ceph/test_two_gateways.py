@@ -10,33 +10,37 @@ from datetime import datetime
 
 import pytest
 
+from initiator_shim.named_commands import build_command
+from storage_model.standards.scsi_cdb import PrOutAction
+from storage_model.standards.scsi_target_port_groups import AccessState
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import RELEASE_6, RESERVE_6, TEST_UNIT_READY, read_cdb
 from tests.support.cli import cli
 from tests.support.disk_user import CONFLICT, GOOD, SECONDS, STANDBY, TRY_AGAIN, DiskUser, result_of
-from tests.support.hand_written_sites import read_cdb
-from tests.system.ceph.gateways import PREEMPT_AND_ABORT, REGISTER, RESERVE, RESERVE_6, Gateways, X, Y
+from tests.system.ceph.gateways import Gateways, X, Y
 
 pytestmark = pytest.mark.slow
-OPTIMIZED = 0
 STANDS_BY = 2
 
 
 async def set_active(host: DiskUser, group: int) -> None:
-    assert await host.execute(struct.pack(">BB4xI2x", 0xA4, 0x0A, 8), struct.pack(">4xBxH", OPTIMIZED, group)) == GOOD
+    states = struct.pack(">4xBxH", AccessState.ACTIVE_OPTIMIZED, group)
+    assert await host.execute(build_command("SET TARGET PORT GROUPS", write=states).cdb, states) == GOOD
 
 
 async def test_gateways_present_one_lu_with_active_and_standby_paths(gateways: Gateways) -> None:
     one = await gateways.start(1)
     two = await gateways.start(2)
     assert await one.serial() == await two.serial()
-    assert (await one.write(0, X), await two.write(0, Y), await two.execute(bytes(6))) == (GOOD, STANDBY, STANDBY)
-    assert await two.groups() == {1: OPTIMIZED, 2: STANDS_BY}
+    assert await one.write(0, X) == GOOD
+    assert (await two.write(0, Y), await two.execute(TEST_UNIT_READY)) == (STANDBY, STANDBY)
+    assert await two.groups() == {1: AccessState.ACTIVE_OPTIMIZED, 2: STANDS_BY}
     port = gateways.arrays[2].address[1]
     assert f"rbd:{gateways.image} (standby)" in (await cli(port, "status", "-v"))[1]
     assert await cli(port, "volume", "activate", "0") == (0, "volume volume0: this gateway is now active\n", "")
     assert not json.loads((await cli(port, "volume", "activate", "0", "--json"))[1])["is_changed"]
-    assert result_of(await one.session.execute(0, bytes(6))) == (6, 0x2A06)
-    assert (await one.groups(), await two.read(0)) == ({1: STANDS_BY, 2: OPTIMIZED}, X)
+    assert result_of(await one.session.execute(0, TEST_UNIT_READY)) == (6, 0x2A06)
+    assert (await one.groups(), await two.read(0)) == ({1: STANDS_BY, 2: AccessState.ACTIVE_OPTIMIZED}, X)
     await gateways.arrays[2].end_by(signal.SIGTERM)
     await one.until(GOOD)
     assert await one.write(0, Y) == GOOD and "breaking" not in gateways.arrays[1].log
@@ -78,8 +82,9 @@ async def test_the_standby_takes_over_with_the_reservations(fate: signal.Signals
     one = await gateways.start(1)
     two = await gateways.start(2)
     unregistered = await gateways.user(2, "stranger")
-    assert await one.reserve_out(REGISTER, 0, 1) == await two.reserve_out(REGISTER, 0, 2) == GOOD
-    assert await one.reserve_out(RESERVE, 1) == await one.write(0, X) == GOOD
+    assert await one.reserve_out(PrOutAction.REGISTER, 0, 1) == GOOD
+    assert await two.reserve_out(PrOutAction.REGISTER, 0, 2) == GOOD
+    assert await one.reserve_out(PrOutAction.RESERVE, 1) == await one.write(0, X) == GOOD
     gateways.send(1, fate)
     began = time.monotonic()
     await two.until(GOOD)
@@ -102,7 +107,7 @@ async def test_resumed_gateway_neither_writes_nor_returns_stale_data(gateways: G
     assert GOOD not in (result_of(read), written)
 
     async def is_back() -> bool:
-        return await two.groups() == await one.groups() == {1: STANDS_BY, 2: OPTIMIZED}
+        return await two.groups() == await one.groups() == {1: STANDS_BY, 2: AccessState.ACTIVE_OPTIMIZED}
 
     await wait_until(is_back, within=SECONDS, what="it stands by")
     await set_active(one, 1)
@@ -116,20 +121,22 @@ async def test_a_host_is_fenced_through_the_standby(gateways: Gateways) -> None:
     one = await gateways.start(1)
     two = await gateways.start(2)
     for _ in range(10):
-        assert set(await asyncio.gather(one.reserve_out(REGISTER, 0, 1), two.reserve_out(REGISTER, 0, 2))) == {GOOD}
-        assert await one.reserve_out(RESERVE, 1) == await one.write(0, X) == GOOD
-        assert await two.reserve_out(PREEMPT_AND_ABORT, 2, 1) == GOOD
+        registrations = one.reserve_out(PrOutAction.REGISTER, 0, 1), two.reserve_out(PrOutAction.REGISTER, 0, 2)
+        assert set(await asyncio.gather(*registrations)) == {GOOD}
+        assert await one.reserve_out(PrOutAction.RESERVE, 1) == await one.write(0, X) == GOOD
+        assert await two.reserve_out(PrOutAction.PREEMPT_AND_ABORT, 2, 1) == GOOD
         assert await one.write(0, Y) == CONFLICT
-        assert await one.keys() == [2] and await two.reserve_out(REGISTER, 2, 0) == GOOD
+        assert await one.keys() == [2] and await two.reserve_out(PrOutAction.REGISTER, 2, 0) == GOOD
 
 
 async def test_fencing_is_not_confirmed_while_a_frozen_gateway_could_write(gateways: Gateways) -> None:
     one = await gateways.start(1)
     two = await gateways.start(2)
-    assert await one.reserve_out(REGISTER, 0, 1) == await two.reserve_out(REGISTER, 0, 2) == GOOD
+    assert await one.reserve_out(PrOutAction.REGISTER, 0, 1) == GOOD
+    assert await two.reserve_out(PrOutAction.REGISTER, 0, 2) == GOOD
     gateways.send(1, signal.SIGSTOP)
-    assert await two.reserve_out(PREEMPT_AND_ABORT, 2, 1) == GOOD
-    assert await two.groups() == {2: OPTIMIZED}
+    assert await two.reserve_out(PrOutAction.PREEMPT_AND_ABORT, 2, 1) == GOOD
+    assert await two.groups() == {2: AccessState.ACTIVE_OPTIMIZED}
 
 
 async def test_concurrent_reserve_has_one_winner_until_its_gateway_or_session_is_lost(gateways: Gateways) -> None:
@@ -137,7 +144,7 @@ async def test_concurrent_reserve_has_one_winner_until_its_gateway_or_session_is
     for _ in range(10):
         ends = await asyncio.gather(*(host.execute(RESERVE_6) for host in hosts))
         assert set(ends) == {GOOD, CONFLICT}
-        assert await hosts[ends.index(GOOD)].execute(b"\x17" + bytes(5)) == GOOD
+        assert await hosts[ends.index(GOOD)].execute(RELEASE_6) == GOOD
     guest = await gateways.user(2, "guest")
     assert (await guest.execute(RESERVE_6), await hosts[0].write(0, X)) == (GOOD, CONFLICT)
     await guest.session.logout()
@@ -150,10 +157,13 @@ async def test_concurrent_reserve_has_one_winner_until_its_gateway_or_session_is
 async def test_stop_state_and_sanitize_carry_over_to_the_other_gateway(gateways: Gateways) -> None:
     one = await gateways.start(1, "--background-rate", "1M")
     two = await gateways.start(2)
-    assert await two.execute(b"\x1b" + bytes(5)) == GOOD  # STOP
+    assert await two.execute(build_command("START STOP UNIT", start=False).cdb) == GOOD
     assert await one.write(0, X) == (2, 0x0402)
-    assert await one.execute(b"\x1b\0\0\0\1\0") == GOOD
-    assert await one.execute(struct.pack(">BB5xHx", 0x48, 0x81, 5), b"\1\0\0\1z") == GOOD  # OVERWRITE, IMMED
+    assert await one.execute(build_command("START STOP UNIT", start=True).cdb) == GOOD
+    assert (
+        await one.execute(build_command("SANITIZE/OVERWRITE", immed=True, parameter_list_length=5).cdb, b"\1\0\0\1z")
+        == GOOD
+    )
     gateways.send(1, signal.SIGKILL)
 
     async def first_read() -> bytes:
@@ -175,6 +185,6 @@ async def test_reserve_lost_with_a_frozen_gateway_raises_unit_attention(gateways
     gateways.send(1, signal.SIGCONT)
 
     async def gets_reset_attention() -> bool:
-        return result_of(await one.session.execute(0, bytes(6))) == (6, 0x2903)
+        return result_of(await one.session.execute(0, TEST_UNIT_READY)) == (6, 0x2903)
 
     await wait_until(gets_reset_attention, within=SECONDS, what="the unit attention")

@@ -10,10 +10,10 @@ from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter, PairRole
 from storage_model.protocol.pair_status import StatusFlag
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import SYNCHRONIZE_CACHE
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
 from tests.system.linux.failing_disk import FailingDisk, failing_disk
 
-SYNCHRONIZE_CACHE = bytes((0x35, *bytes(9)))
 PAGE = 4096 // BLOCK
 
 

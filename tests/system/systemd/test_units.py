@@ -15,15 +15,16 @@ import pytest
 from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.session_errors import LoginRefused
 from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.named_commands import build_command
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.options.secret import Secret
 from target.cli.systemd import UNITS
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
-from tests.support.hand_written_sites import write_cdb
+from tests.support.cdbs import RESERVE_6, SYNCHRONIZE_CACHE, TEST_UNIT_READY, read_cdb, write_cdb
 from tests.support.loop_device import AttachLoop
 from tests.support.quorum_sites import quorum_sites, send
-from tests.support.shims import GOOD, RESERVE_6
+from tests.support.shims import GOOD
 from tests.system.systemd.machine import SOURCE, TIMEOUT_SECONDS, USER, Machine
 
 ARRAY = "pairvol"
@@ -35,7 +36,7 @@ SECRET = "correct horse battery"
 CHAP = ChapCredentials("host", Secret(SECRET.encode()))
 DATA = os.urandom(1 << 20)
 WRITE = write_cdb(0, len(DATA) // 512)
-READ = b"\x28" + WRITE[1:]
+READ = read_cdb(0, len(DATA) // 512)
 
 
 @pytest.fixture
@@ -63,7 +64,7 @@ def add_credential(machine: Machine) -> None:
 async def logged_in(port: int, chap: ChapCredentials | None = None) -> AsyncIterator[IscsiSession]:
     session = await IscsiSession.connect("127.0.0.1", port, None, HOST, timeout=TIMEOUT_SECONDS, chap=chap)
     try:
-        await session.execute(0, bytes(6))  # clears the power-on unit attention
+        await session.execute(0, TEST_UNIT_READY)  # clears the power-on unit attention
         yield session
     finally:
         await session.logout()
@@ -74,14 +75,14 @@ async def assert_data(port: int, chap: ChapCredentials | None = None, *, write: 
     async with logged_in(port, chap) as session:
         if write:
             assert (await session.execute(0, WRITE, DATA)).status == 0
-            assert (await session.execute(0, b"\x35" + bytes(9))).status == 0
+            assert (await session.execute(0, SYNCHRONIZE_CACHE)).status == 0
         outcome = await session.execute(0, READ, data_in_length=len(DATA))
         assert outcome.status == 0 and outcome.data_in == DATA
 
 
 async def count_luns(port: int) -> int:
     async with logged_in(port) as session:
-        outcome = await session.execute(0, bytes.fromhex("a0 0000000000 00000100 0000"), data_in_length=256)
+        outcome = await session.execute(0, *build_command("REPORT LUNS", read=256))
         return int.from_bytes(outcome.data_in[:4]) // 8
 
 
@@ -210,7 +211,7 @@ async def test_volume_in_any_directory_survives_a_restart_with_its_snapshot(
     machine.run(f"pairvol snapshot create data one; systemctl restart {ARRAY}; pairvol health")
     await assert_data(port)
     async with logged_in(port) as session:
-        write_atomic = bytes.fromhex("9c00 0000000000001000 0000 0001 0000")
+        write_atomic = build_command("WRITE ATOMIC(16)", lba=4096, blocks=1).cdb
         assert (await session.execute(0, write_atomic, bytes(512))).status == 0
     assert (machine.root / path[1:]).read_bytes().startswith(DATA)
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.standards.iscsi_pdu import (
     DataInPdu,
     RejectPdu,
@@ -262,7 +263,7 @@ async def test_failed_flush_fails_every_command_of_the_batch_without_a_retry(hos
 async def test_compare_and_write_waits_for_a_pending_write(host: Host) -> None:
     volume = mirrored(host, is_stalled=True)
     write = host.writes(0, bytes(PAGE))
-    compare_and_write = host.command(bytes((0x89, *bytes(12), 1)), bytes(2 * BLOCK))
+    compare_and_write = host.command(build_command("COMPARE AND WRITE", blocks=1).cdb, bytes(2 * BLOCK))
     host.send(write, compare_and_write, host.reads(0, lun=1))
     assert isinstance(await host.receive(), DataInPdu) and host.units[0].range_lock.exclusive
     volume.complete()

@@ -12,6 +12,7 @@ import pytest
 
 import target.iscsi.portal as portal_module
 import target.iscsi.transport as serving_module
+from initiator_shim.named_commands import build_command
 from storage_model.standards.iscsi_pdu import (
     DataInPdu,
     Opcode,
@@ -30,6 +31,7 @@ from target.scsi.unit.io_statistics import IoStatistics
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.testing.harness.waiting import wait_until
 from target.volumes.file_volume import FileVolume
+from tests.support.cdbs import TEST_UNIT_READY
 from tests.support.fast_path_session import (
     BLOCK,
     CONTENT,
@@ -213,7 +215,7 @@ def test_stalled_write_that_fails_does_not_deadlock_with_compare_and_write(
             host.send(host.writes(0, bytes(PAGE)))
             await wait_until(lambda: len(host.units[0].tasks) == 1, what="the write stalls")
             monkeypatch.setattr(os, "pwrite", stalling)
-            host.send(host.command(bytes([0x89, *bytes(12), 1]), bytes(2 * BLOCK)))
+            host.send(host.command(build_command("COMPARE AND WRITE", blocks=1).cdb, bytes(2 * BLOCK)))
             await wait_until(lambda: host.units[0].range_lock.exclusive, what="COMPARE AND WRITE waits")
             disk.thaw()
             assert len(responses_by_itt(await host.receive_many(2))) == 2
@@ -361,7 +363,7 @@ def test_busy_polling_for_a_sole_sender_does_not_starve_other_sessions(
             async def alone() -> None:
                 other = await Host.connect(host.address)
                 await other.logged_in(isid=bytes.fromhex("80000000000b"))
-                other.send(other.command(bytes(6)))
+                other.send(other.command(TEST_UNIT_READY))
                 await other.receive()
                 await one_at_a_time(other)
                 other.writer.close()

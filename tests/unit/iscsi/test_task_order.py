@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from storage_model.standards.iscsi_pdu import DataOutPdu, Pdu, R2TPdu, TaskManagementRequestPdu, lun_to_bytes
 from storage_model.standards.scsi_task import TaskAttribute, TaskFunction
 from target.iscsi.events import Limits
+from tests.support.cdbs import RESERVE_6
 from tests.support.iscsi_driver import Driver, good, logged_in
 
 SIMPLE, ORDERED, HEAD_OF_QUEUE = TaskAttribute.SIMPLE, TaskAttribute.ORDERED, TaskAttribute.HEAD_OF_QUEUE
@@ -99,7 +100,7 @@ def test_all_commands_start_in_order_with_space_for_one_long_write(
 
 def test_queued_reserve_follows_the_reset_of_another_session() -> None:
     driver = log_in()
-    driver.send(driver.write(1, LONG, attribute=ORDERED), driver.command(2, cdb=bytes.fromhex("16").ljust(16, b"\0")))
+    driver.send(driver.write(1, LONG, attribute=ORDERED), driver.command(2, cdb=RESERVE_6.ljust(16, b"\0")))
     driver.connection.abort_queued([0])
     driver.send()
     assert list_started(driver) == [2]

@@ -25,6 +25,7 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.testing.harness.waiting import wait_until
 from target.volumes.file_system import PAGE_BYTES, PageCache
 from target.volumes.file_volume import FileVolume
+from tests.support.cdbs import read_cdb
 from tests.support.iscsi_driver import NAMES, TARGET, Driver
 from tests.support.portal_client import PortalClient
 
@@ -232,11 +233,8 @@ def test_truncated_file_raises_file_range_unreadable(file: int, pair: tuple[sock
 # ---------------------------------------------------------------- end to end
 
 
-READ_10 = 0x28
-
-
 def read_blocks(itt: int, lba: int, count: int) -> ScsiCommandPdu:
-    cdb = bytes((READ_10, 0, *lba.to_bytes(4), 0, *count.to_bytes(2), 0))
+    cdb = read_cdb(lba, count)
     return ScsiCommandPdu(
         itt=itt, read=True, expected_data_transfer_length=count * BLOCK, cmd_sn=itt, cdb=cdb.ljust(16, b"\0")
     )

@@ -13,9 +13,9 @@ from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.task import ScsiTask, TaskOutcome, TaskResult
 from target.volumes.file_volume import FileVolume
 from target.volumes.memory_volume import MemoryVolume
+from tests.support.cdbs import TEST_UNIT_READY
 
 NEXUS = ITNexus("iqn.2026-11.org.example:host", bytes(6))
-TEST_UNIT_READY = bytes(6)
 
 
 def read(lba: int = 0, flags: int = 0) -> bytes:

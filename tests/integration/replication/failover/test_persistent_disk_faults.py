@@ -19,20 +19,19 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.witness import WitnessProcess
 from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import Arbiter
+from storage_model.reservations.persistent import ReservationType
+from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_task import ScsiStatus
 from target.state.metadata_store import MetadataStore
 from target.testing.harness.waiting import wait_until
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of, write_cdb
+from tests.support.cdbs import pr_out_cdb, write_cdb
+from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 
 LIMIT_SECONDS = {"full": 5.0, "failing": 5.0, "frozen": 15.0}
 _REGION_BLOCKS = 128
 _EXT4_IOC_SHUTDOWN = 0x8004587D
 _WITHOUT_FLUSH = 2
-_REGISTER = 6
-_RESERVE = 1
-_PREEMPT_AND_ABORT = 5
-_WRITE_EXCLUSIVE_REGISTRANTS_ONLY = 5
 _OWN_KEY = 1
 _VICTIM_KEY = 2
 
@@ -59,7 +58,7 @@ def failing(directory: Path) -> Iterator[None]:
 
 def reserve_out(action: int, key: int, action_key: int) -> tuple[bytes, bytes]:
     """Return the CDB and parameter list of a PERSISTENT RESERVE OUT command."""
-    cdb = bytes((0x5F, action, _WRITE_EXCLUSIVE_REGISTRANTS_ONLY, 0, 0, 0, 0, 0, 24, 0))
+    cdb = pr_out_cdb(action, ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY)
     return cdb, key.to_bytes(8) + action_key.to_bytes(8) + bytes(8)
 
 
@@ -86,8 +85,8 @@ async def write_regions(array: ArrayUnderTest, regions: range) -> None:
 
 async def register_two_hosts(good: ArrayUnderTest) -> Callable[[], Awaitable[int]]:
     """Let the operator's session reserve the volume. Return a function that writes as a second registered host."""
-    await retry(good, *reserve_out(_REGISTER, 0, _OWN_KEY))
-    await retry(good, *reserve_out(_RESERVE, _OWN_KEY, 0))
+    await retry(good, *reserve_out(PrOutAction.REGISTER_AND_IGNORE_EXISTING_KEY, 0, _OWN_KEY))
+    await retry(good, *reserve_out(PrOutAction.RESERVE, _OWN_KEY, 0))
     victim = await good.connect("iqn.2026-11.org.pairvol:victim")
 
     async def send(cdb: bytes, data: bytes) -> int:
@@ -95,7 +94,7 @@ async def register_two_hosts(good: ArrayUnderTest) -> Callable[[], Awaitable[int
             pass
         return outcome.status
 
-    assert await send(*reserve_out(_REGISTER, 0, _VICTIM_KEY)) == ScsiStatus.GOOD
+    assert await send(*reserve_out(PrOutAction.REGISTER_AND_IGNORE_EXISTING_KEY, 0, _VICTIM_KEY)) == ScsiStatus.GOOD
     return partial(send, write_cdb(8, 1), bytes(BLOCK))
 
 
@@ -140,7 +139,7 @@ async def test_hosts_at_the_healthy_site_write_and_fence(
                 started = time.monotonic()
                 await write_regions(good, range(16, 64, 2))
                 wrote = time.monotonic() - started
-                await retry(good, *reserve_out(_PREEMPT_AND_ABORT, _OWN_KEY, _VICTIM_KEY))
+                await retry(good, *reserve_out(PrOutAction.PREEMPT_AND_ABORT, _OWN_KEY, _VICTIM_KEY))
                 fenced = time.monotonic() - started
                 print(f"{content} {fault} at site {site}: wrote after {wrote:.1f} s, fenced after {fenced:.1f} s")
                 assert await write_as_victim() == ScsiStatus.RESERVATION_CONFLICT

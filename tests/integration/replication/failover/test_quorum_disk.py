@@ -10,8 +10,9 @@ from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.testing.harness.waiting import wait_until
-from tests.support.hand_written_sites import BLOCK, HandWrittenSites, write_cdb
-from tests.support.shims import GOOD, RESERVATION_CONFLICT, RESERVE_6, shim
+from tests.support.cdbs import RESERVE_6, write_cdb
+from tests.support.hand_written_sites import BLOCK, HandWrittenSites
+from tests.support.shims import GOOD, RESERVATION_CONFLICT, shim
 
 DEADLINE = 60.0
 PAIRS = (

@@ -42,10 +42,10 @@ from storage_model.standards.iscsi_pdu import (
 from storage_model.standards.iscsi_stream import EncodablePdu, PduStream, encode_pdu
 from storage_model.standards.iscsi_text import format_text, parse_text
 from storage_model.standards.scsi_task import TaskFunction
+from tests.support.cdbs import TEST_UNIT_READY, read_cdb, write_cdb
 
 PARAMETERS = LoginParameters("iqn.2026-11.org.example:host", bytes.fromhex("800000000001"), "iqn.2026-11.org.example:t")
 ANSWER = {"InitialR2T": "No", "ImmediateData": "Yes", "FirstBurstLength": "1024", "MaxRecvDataSegmentLength": "512"}
-TEST_UNIT_READY = bytes(6)
 
 T = TypeVar("T", bound=Pdu)
 
@@ -217,7 +217,7 @@ def test_digests_apply_to_the_first_pdu_after_login() -> None:
 
 
 def test_read_is_reassembled_from_several_data_in_pdus(bench: Bench) -> None:
-    itt = bench.command(b"\x28" + bytes(9), data_in_length=1000)
+    itt = bench.command(read_cdb(0, 0), data_in_length=1000)
     sent = bench.sent_one(ScsiCommandPdu)
     assert (sent.read, sent.write, sent.expected_data_transfer_length, sent.cmd_sn) == (True, False, 1000, 1)
     assert bench.receive(DataInPdu(final=False, itt=itt, data=b"a" * 512, max_cmd_sn=32)) == []
@@ -241,7 +241,7 @@ def test_sense_and_overflow_reach_the_caller(bench: Bench) -> None:
 
 def test_a_write_sends_immediate_then_unsolicited_then_solicited_data(bench: Bench) -> None:
     data = bytes(range(256)) * 8
-    itt = bench.command(b"\x2a" + bytes(9), data_out=data)
+    itt = bench.command(write_cdb(0, 0), data_out=data)
     command, unsolicited = bench.sent()
     assert isinstance(command, ScsiCommandPdu) and isinstance(unsolicited, DataOutPdu)
     assert (command.write, command.final, bytes(command.data)) == (True, False, data[:512])
@@ -266,7 +266,7 @@ def test_unsolicited_data_follows_initial_r2t_and_immediate_data(
 ) -> None:
     parameters = replace(PARAMETERS, initial_r2t=initial_r2t == "Yes", immediate_data=immediate == "Yes")
     bench = Bench(InitiatorSession(parameters, 5.0)).log_in({"InitialR2T": initial_r2t, "ImmediateData": immediate})
-    bench.command(b"\x2a" + bytes(9), data_out=bytes(2048))
+    bench.command(write_cdb(0, 0), data_out=bytes(2048))
     sent = bench.sent()
     assert [len(p.data) for p in sent if isinstance(p, ScsiCommandPdu | DataOutPdu)] == sizes
     assert isinstance(sent[0], ScsiCommandPdu) and sent[0].final == (len(sizes) == 1)

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from initiator_shim.named_commands import build_command
 from initiator_shim.relay.pdu_scan import InterceptRule, PduScanner
 from storage_model.errors import RemoteProtocolError
 from storage_model.standards.iscsi_codes import Opcode
@@ -14,8 +15,8 @@ from storage_model.standards.iscsi_stream import EncodablePdu, RawPdu, encode_pd
 from storage_model.volume import Buffer
 
 LONGEST = 1 << 16
-RESERVE = bytes((0x16,)).ljust(16, b"\0")
-READ = bytes((0x28,)).ljust(16, b"\0")
+RESERVE = build_command("RESERVE(6)").cdb.ljust(16, b"\0")
+READ = build_command("READ(10)", blocks=0).cdb.ljust(16, b"\0")
 INTERESTS: dict[int, InterceptRule] = {
     Opcode.SCSI_COMMAND: InterceptRule.TAG_OR_OPERATION,
     Opcode.SCSI_RESPONSE: InterceptRule.TAG,

@@ -2,6 +2,7 @@
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from initiator_shim.relay.relay import (
     MAX_BACKLOG_BYTES,
     ArbitrationNeeded,
@@ -30,6 +31,7 @@ from storage_model.standards.iscsi_pdu import (
 )
 from storage_model.standards.iscsi_stream import EncodablePdu, RawPdu, encode_pdu
 from storage_model.standards.iscsi_text import format_text, parse_pairs
+from storage_model.standards.scsi_task import ScsiStatus
 from tests.support.relay_bench import (
     ARRAY,
     HOST_NAME,
@@ -42,11 +44,11 @@ from tests.support.relay_bench import (
     login_response,
 )
 
-RESERVE_10 = bytes((0x56,)).ljust(16, b"\0")
-READ_10 = bytes((0x28,)).ljust(16, b"\0")
-GOOD = 0x00
-CHECK_CONDITION = 0x02
-CONFLICT = 0x18
+RESERVE_10 = build_command("RESERVE(10)").cdb.ljust(16, b"\0")
+READ_10 = build_command("READ(10)", blocks=0).cdb.ljust(16, b"\0")
+GOOD = ScsiStatus.GOOD
+CHECK_CONDITION = ScsiStatus.CHECK_CONDITION
+CONFLICT = ScsiStatus.RESERVATION_CONFLICT
 
 
 def command(itt: int, cdb: bytes, lun: int = 0) -> ScsiCommandPdu:

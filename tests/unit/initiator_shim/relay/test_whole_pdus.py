@@ -33,10 +33,11 @@ from storage_model.standards.iscsi_pdu import (
     TextResponsePdu,
 )
 from storage_model.standards.iscsi_stream import EncodablePdu, encode_pdu
+from storage_model.standards.scsi_task import ScsiStatus
 from tests.support.relay_bench import SHIM, Bench
 
-GOOD = 0x00
-CONFLICT = 0x18
+GOOD = ScsiStatus.GOOD
+CONFLICT = ScsiStatus.RESERVATION_CONFLICT
 TAGS = st.integers(1, 4)
 LUNS = st.integers(0, 1)
 DATA = st.binary(max_size=40)

@@ -9,18 +9,17 @@ import pytest_asyncio
 
 from storage_model.pair.states import PairRole, PairVerb, Refusal
 from storage_model.protocol.link_frames import FrameType
+from storage_model.standards.scsi_sense import SenseKey
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import RELEASE_6, RELEASE_10, RESERVE_6, RESERVE_10, read_cdb, write_cdb
 from tests.support.two_sites.array import Site
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair, refusal
 from tests.support.two_sites.reserving_hosts import (
     CONFLICT,
     GOOD,
-    READ,
-    UNIT_ATTENTION,
     UNREACHABLE,
-    WRITE,
     Answer,
     Host,
     agreed_reservations,
@@ -28,10 +27,6 @@ from tests.support.two_sites.reserving_hosts import (
     host,
 )
 
-RESERVE = bytes.fromhex("160000000000")
-RELEASE = bytes.fromhex("170000000000")
-RESERVE_10 = bytes.fromhex("56000000000000000000")
-RELEASE_10 = bytes.fromhex("57000000000000000000")
 READ_KEYS = bytes.fromhex("5e0000000000000fff")
 
 
@@ -39,8 +34,10 @@ async def execute(initiator: Host, cdb: bytes) -> Answer:
     """Execute a command, retrying on BUSY and unit attentions as a host does."""
     async with asyncio.timeout(10):
         while True:
-            answer = await initiator.answer(cdb, bytes(512) if cdb == WRITE else b"")
-            if answer is not ScsiStatus.BUSY and not (isinstance(answer, tuple) and answer[0] == UNIT_ATTENTION):
+            answer = await initiator.answer(cdb, bytes(512) if cdb == write_cdb(0) else b"")
+            if answer is not ScsiStatus.BUSY and not (
+                isinstance(answer, tuple) and answer[0] == SenseKey.UNIT_ATTENTION
+            ):
                 return answer
             await asyncio.sleep(0)  # let the arrays make progress
 
@@ -54,8 +51,8 @@ class Setting:
 
     async def holder(self) -> int | None:
         """Return the index of the only host that can read and write, or None if all can."""
-        reads = [await execute(each, READ) for each in self.hosts]
-        writes = [await execute(each, WRITE) for each in self.hosts]
+        reads = [await execute(each, read_cdb(0)) for each in self.hosts]
+        writes = [await execute(each, write_cdb(0)) for each in self.hosts]
         assert reads == writes
         if reads == [GOOD] * 4:
             return None
@@ -93,7 +90,7 @@ EITHER = pytest.mark.parametrize(("mine", "other"), [(A, B), (B, A)], ids=["at t
 
 
 @EITHER
-@pytest.mark.parametrize(("reserve", "release"), [(RESERVE, RELEASE), (RESERVE_10, RELEASE_10)], ids=["6", "10"])
+@pytest.mark.parametrize(("reserve", "release"), [(RESERVE_6, RELEASE_6), (RESERVE_10, RELEASE_10)], ids=["6", "10"])
 async def test_reservation_applies_at_both_arrays_until_released(
     at: Setting, mine: int, other: int, reserve: bytes, release: bytes
 ) -> None:
@@ -108,7 +105,7 @@ async def test_reservation_applies_at_both_arrays_until_released(
 
 
 async def test_exactly_one_of_two_concurrent_reserves_succeeds(at: Setting) -> None:
-    answers = await asyncio.gather(execute(at.hosts[A], RESERVE), execute(at.hosts[B], RESERVE))
+    answers = await asyncio.gather(execute(at.hosts[A], RESERVE_6), execute(at.hosts[B], RESERVE_6))
     assert set(answers) == {GOOD, CONFLICT}
     assert await at.holder() == (A, B)[answers.index(GOOD)]
     agreed_reservations(at.pair)
@@ -116,10 +113,10 @@ async def test_exactly_one_of_two_concurrent_reserves_succeeds(at: Setting) -> N
 
 @EITHER
 async def test_logout_releases_reservation(at: Setting, mine: int, other: int) -> None:
-    assert await execute(at.hosts[mine], RESERVE) is GOOD
+    assert await execute(at.hosts[mine], RESERVE_6) is GOOD
     await at.log_out(mine)
-    assert await at.hosts[other].answer(WRITE, bytes(512)) is GOOD, "at once"
-    assert await execute(at.hosts[other], RESERVE) is GOOD
+    assert await at.hosts[other].answer(write_cdb(0), bytes(512)) is GOOD, "at once"
+    assert await execute(at.hosts[other], RESERVE_6) is GOOD
 
 
 @EITHER
@@ -128,7 +125,7 @@ async def test_reset_at_either_array_releases_reservation(
     at: Setting, mine: int, other: int, function: TaskFunction
 ) -> None:
     for number in (mine, other):
-        assert await execute(at.hosts[mine], RESERVE) is GOOD
+        assert await execute(at.hosts[mine], RESERVE_6) is GOOD
         await at.hosts[number].site.server.manage_tasks(at.hosts[number].nexus, function, 0, 0)
         assert await at.holder() is None
 
@@ -136,10 +133,10 @@ async def test_reset_at_either_array_releases_reservation(
 @EITHER
 async def test_late_release_does_not_affect_later_reserve(at: Setting, mine: int, other: int) -> None:
     """After a reset, a host may reserve the unit again while the peer is still releasing the old reservation."""
-    assert await execute(at.hosts[mine], RESERVE) is GOOD
+    assert await execute(at.hosts[mine], RESERVE_6) is GOOD
     before = at.pair.a.control.reservations.record.scsi2_reserve_update
     assert before is not None
-    assert await execute(at.hosts[mine], RESERVE) is GOOD
+    assert await execute(at.hosts[mine], RESERVE_6) is GOOD
     for site in (at.pair.a, at.pair.b):
         assert site.control.pair.reserve_holder is not None
         await site.control.pair.reserve_holder.release(before)
@@ -148,29 +145,29 @@ async def test_late_release_does_not_affect_later_reserve(at: Setting, mine: int
 
 @EITHER
 async def test_reserve_and_registrations_exclude_each_other(at: Setting, mine: int, other: int) -> None:
-    assert await execute(at.hosts[mine], RESERVE) is GOOD
+    assert await execute(at.hosts[mine], RESERVE_6) is GOOD
     for each in at.hosts:
         await each.take_unit_attentions()
         assert await each.register() is CONFLICT and await execute(each, READ_KEYS) is CONFLICT, "the holder, too"
-    assert await execute(at.hosts[mine], RELEASE) is GOOD
+    assert await execute(at.hosts[mine], RELEASE_6) is GOOD
     assert await at.hosts[other].register() is GOOD
     for each in at.hosts:
-        assert await execute(each, RESERVE) is CONFLICT and await execute(each, RELEASE) is CONFLICT
+        assert await execute(each, RESERVE_6) is CONFLICT and await execute(each, RELEASE_6) is CONFLICT
     assert await at.hosts[other].reserve() is GOOD
-    assert await execute(at.hosts[other], RESERVE) is GOOD, "without effect (SPC-4 5.13.3)"
+    assert await execute(at.hosts[other], RESERVE_6) is GOOD, "without effect (SPC-4 5.13.3)"
     assert at.pair.a.lu.reservation.scsi2_holder is None
 
 
 @EITHER
 async def test_surviving_array_releases_reservation_of_lost_site(at: Setting, mine: int, other: int) -> None:
-    assert await execute(at.hosts[mine], RESERVE) is GOOD
+    assert await execute(at.hosts[mine], RESERVE_6) is GOOD
     await at.hosts[mine].site.crash()
 
     async def writes() -> bool:
-        return await execute(at.hosts[other], WRITE) is GOOD
+        return await execute(at.hosts[other], write_cdb(0)) is GOOD
 
     await wait_until(writes, what="the other host's write")
-    assert await execute(at.hosts[other], RESERVE) is GOOD
+    assert await execute(at.hosts[other], RESERVE_6) is GOOD
     await at.restart(at.hosts[mine].site)
     assert await at.holder() == other
 
@@ -181,19 +178,19 @@ async def test_holder_at_fenced_array_loses_reservation_and_gets_unit_attention(
 ) -> None:
     """The holder's session survives the partition, but its array loses the tiebreak."""
     at.pair.witness.set_reachable_from(at.hosts[other].site)
-    assert await execute(at.hosts[mine], RESERVE) is GOOD
+    assert await execute(at.hosts[mine], RESERVE_6) is GOOD
     at.pair.wire.cut()
 
     async def reserves() -> bool:
-        return await execute(at.hosts[other], RESERVE) is GOOD
+        return await execute(at.hosts[other], RESERVE_6) is GOOD
 
     await wait_until(reserves, what="the other host's RESERVE")
     at.pair.witness.set_reachable_from(at.pair.a, at.pair.b)
-    assert await execute(at.hosts[mine], RESERVE) == UNREACHABLE
+    assert await execute(at.hosts[mine], RESERVE_6) == UNREACHABLE
     await at.pair.connect()
     await at.pair.until_failover_ready()
-    assert await at.hosts[mine].answer(WRITE, bytes(512)) is CONFLICT
-    assert await execute(at.hosts[other], RELEASE) is GOOD
+    assert await at.hosts[mine].answer(write_cdb(0), bytes(512)) is CONFLICT
+    assert await execute(at.hosts[other], RELEASE_6) is GOOD
     assert 0x2A03 in await at.hosts[mine].take_unit_attentions()
 
 
@@ -201,15 +198,15 @@ async def test_holder_at_fenced_array_loses_reservation_and_gets_unit_attention(
 async def test_restart_releases_reservation(at: Setting, mine: int, other: int) -> None:
     """This holds even if the host logs in again at once with the same nexus. Its next RESERVE is a new reservation."""
     for sites in ([at.hosts[mine].site], [at.pair.a, at.pair.b]):
-        assert await execute(at.hosts[mine], RESERVE) is GOOD
+        assert await execute(at.hosts[mine], RESERVE_6) is GOOD
         await at.restart(*sites)
 
         async def is_free() -> bool:
-            return [await execute(host, READ) for host in at.hosts] == [GOOD] * 4
+            return [await execute(host, read_cdb(0)) for host in at.hosts] == [GOOD] * 4
 
         await wait_until(is_free, what="the end of what was reserved before")
         assert await at.holder() is None
-    assert await execute(at.hosts[mine], RESERVE) is GOOD
+    assert await execute(at.hosts[mine], RESERVE_6) is GOOD
     at.pair.wire.cut()
     await at.pair.connect()
     await wait_until(lambda: not at.pair.a.replica.group.is_partitioned, what="the end of the tiebreak")
@@ -234,9 +231,9 @@ async def test_link_loss_during_reserve_leaves_equal_state(
 ) -> None:
     """A RESERVE that returned GOOD is enforced. After the reconnect, a host that has logged out is not the holder."""
     at.pair.wire.cut_at(is_type(kind), delivered=delivered)
-    answer = await execute(at.hosts[mine], RESERVE)
+    answer = await execute(at.hosts[mine], RESERVE_6)
     if answer is GOOD:
-        assert await execute(at.hosts[mine ^ 1], WRITE) is CONFLICT
+        assert await execute(at.hosts[mine ^ 1], write_cdb(0)) is CONFLICT
     if logs_out:
         await at.log_out(mine)
     await at.pair.connect()
@@ -244,15 +241,15 @@ async def test_link_loss_during_reserve_leaves_equal_state(
     if logs_out:
         await wait_until(lambda: at.hosts[A2].has_access and at.hosts[B2].has_access, what="both others are let in")
     else:
-        assert await execute(at.hosts[mine], RESERVE) is GOOD
+        assert await execute(at.hosts[mine], RESERVE_6) is GOOD
         assert await at.holder() == mine
     agreed_reservations(at.pair)
 
 
 async def test_delete_of_reserved_pair_requires_force(at: Setting) -> None:
-    assert await execute(at.hosts[B], RESERVE) is GOOD
+    assert await execute(at.hosts[B], RESERVE_6) is GOOD
     assert await refusal(at.pair.a.do(PairVerb.DELETE)) is Refusal.RESERVED
     assert await refusal(at.pair.a.do(PairVerb.DELETE, force=True)) is None
     assert at.pair.a.replica.role is PairRole.SMPL
     assert 0x2A03 in await at.hosts[B].take_unit_attentions()
-    assert await execute(at.hosts[A], WRITE) is GOOD
+    assert await execute(at.hosts[A], write_cdb(0)) is GOOD

@@ -9,12 +9,11 @@ import pytest_asyncio
 
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from target.scsi.unit.task import TaskOutcome
+from tests.support.cdbs import RELEASE_6, RESERVE_6, read_cdb, write_cdb
 from tests.support.two_sites.array import Site, sleep
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair
-from tests.support.two_sites.reserving_hosts import GOOD, READ, WRITE, Host, check_reservation_updates, host
+from tests.support.two_sites.reserving_hosts import GOOD, Host, check_reservation_updates, host
 
-RESERVE = bytes.fromhex("160000000000")
-RELEASE = bytes.fromhex("170000000000")
 LOST = TaskOutcome(ScsiStatus.TASK_ABORTED)
 STREAM_SECONDS = 0.08
 
@@ -45,16 +44,16 @@ class Hosts:
             return outcome if self._there.get(number) is me else LOST
 
         while self._there.get(number) is me:
-            if (await run(RESERVE)).status is not GOOD:
+            if (await run(RESERVE_6)).status is not GOOD:
                 continue
             for count in range(3):
                 mine = f"{number}.{me.tag}.{count}".encode().ljust(512, b"\0")
-                if (await run(WRITE, mine)).status is not GOOD:
+                if (await run(write_cdb(0), mine)).status is not GOOD:
                     break  # the host may have lost the reservation
-                read = await run(READ)
+                read = await run(read_cdb(0))
                 assert read.status is not GOOD or bytes(read.data_in) == mine
             else:
-                self.turns += (await run(RELEASE)).status is GOOD
+                self.turns += (await run(RELEASE_6)).status is GOOD
 
     async def log_out(self, number: int) -> None:
         """Log the host out, and in again with the same nexus."""

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_task import ScsiStatus
@@ -13,6 +14,7 @@ from target.management.pair_control.takeover import TakeoverMethod, plan_takeove
 from target.replication.replica import failover_state, local_disk, record_changes
 from target.scsi.unit.task import ScsiTask
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import SYNCHRONIZE_CACHE, TEST_UNIT_READY, read_cdb, write_cdb
 from tests.support.plain_write import execute_batched
 from tests.support.two_sites.array import BLOCK, Site, block
 from tests.support.two_sites.hosts import execute, read, write_with_retry
@@ -43,15 +45,15 @@ async def test_swap_stays_in_pair_and_keeps_the_arbiter(pair: ActiveActive) -> N
         assert [await read(site, lba) for lba in (1, 2, 3)] == ["old", "at a", "at b"]
 
 
-def _list_commands(lba: int) -> list[tuple[str, bytes]]:
+def _list_commands(lba: int) -> list[tuple[bytes, bytes]]:
     """Return one command of each kind for the block ``lba``, with its Data-Out."""
     return [
-        (f"2a00{lba:08x}00000100", block("x")),  # WRITE
-        (f"2800{lba:08x}00000100", b""),  # READ
-        ("35000000000000000000", b""),  # SYNCHRONIZE CACHE
-        (f"8900{lba:016x}000000010000", block("x") + block("y")),  # COMPARE AND WRITE
-        (f"4100{lba:08x}00000100", block("z")),  # WRITE SAME
-        ("000000000000", b""),  # TEST UNIT READY
+        (write_cdb(lba), block("x")),
+        (read_cdb(lba), b""),
+        (SYNCHRONIZE_CACHE, b""),
+        (build_command("COMPARE AND WRITE", lba=lba, blocks=1).cdb, block("x") + block("y")),
+        (build_command("WRITE SAME(10)", lba=lba, blocks=1).cdb, block("z")),
+        (TEST_UNIT_READY, b""),
     ]
 
 
@@ -66,12 +68,12 @@ async def test_swaps_of_a_group_fail_no_command_at_either_site(has_fast_path: bo
     async def use(site: Site, lba: int) -> None:
         while not swapped.is_set():
             for cdb, data in _list_commands(lba):
-                task = ScsiTask(site.nexus(), site.lu.lun, lba, bytes.fromhex(cdb), data, BLOCK)
+                task = ScsiTask(site.nexus(), site.lu.lun, lba, cdb, data, BLOCK)
                 outcome = await asyncio.create_task(
                     execute_batched(site.server, task) if lba == 0 else site.server.execute(task)
                 )
                 if outcome.status is not ScsiStatus.GOOD:
-                    failures.append((site.name, cdb, outcome.status, outcome.sense.hex()))
+                    failures.append((site.name, cdb.hex(), outcome.status, outcome.sense.hex()))
 
     async with sites:
         await sites.mirror()
@@ -94,7 +96,7 @@ async def test_hold_ends_after_its_time_limit_if_the_swap_hangs(pair: ActiveActi
     pair.a.state_dir.running.clear()
     swap = asyncio.create_task(refusal(pair.b.do(PairVerb.SWAP_RESYNC)))
     await until_idle()
-    inquiry = asyncio.create_task(execute(pair.a, "120000002400"))
+    inquiry = asyncio.create_task(execute(pair.a, build_command("INQUIRY", read=36).cdb))
     await until_idle()
     assert not inquiry.done()
     pair.a.times_out.set()

@@ -20,13 +20,13 @@ from target.scsi.peer_commands import PeerCommands
 from target.scsi.unit.command_row import CommandRow
 from target.scsi.unit.task import CopyManagerTask
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import TEST_UNIT_READY, read_cdb, write_cdb
 from tests.support.two_sites.array import BLOCK, Site
 from tests.support.two_sites.pairs import ActiveActive, Pair, active_active_pair
-from tests.support.two_sites.reserving_hosts import CONFLICT, GOOD, PATH_UNAVAILABLE, READ, WRITE, Answer, Host, host
+from tests.support.two_sites.reserving_hosts import CONFLICT, GOOD, PATH_UNAVAILABLE, Answer, Host, host
 
 PATH_FAILURES = {(2, 0x0400), (2, 0x0403), (2, 0x040B), (2, 0x040C)}
 """The sense codes after which Linux fails a command at once, so that dm-multipath retries it on another path."""
-TEST_UNIT_READY = bytes(6)
 C = OperationCode
 WORKS_ON_A_FAILED_PATH = {
     *((code, None) for code in (C.INQUIRY, C.REPORT_LUNS, C.REQUEST_SENSE, C.READ_CAPACITY_10)),
@@ -151,7 +151,7 @@ async def test_replica_that_is_not_current_reports_a_path_failure(
             elif row.operation_code != C.MAINTENANCE_OUT or not site.lu.reservation.is_reserved:
                 assert answer is GOOD or answer == (5, 0x2400), row.name  # the all-zero CDB may have an invalid field
         assert site.server.fast_path_unit(client.nexus, 0) is None
-        for cdb in (READ, WRITE):
+        for cdb in (read_cdb(0), write_cdb(0)):
             assert await copy_manager_answer(client, cdb) in PATH_FAILURES
         for row in HOST_ROWS:
             if row.touches_medium:
@@ -175,7 +175,7 @@ async def test_conflict_is_held_until_the_replica_is_known_to_be_current(winner:
         client = host(pair.b, "client", 2)
         assert (await holder.register(), await holder.reserve()) == (GOOD, GOOD)
         with pair.wire.delay_frames_from(pair.a.name):
-            write = asyncio.create_task(client.answer(WRITE, bytes(BLOCK)))
+            write = asyncio.create_task(client.answer(write_cdb(0), bytes(BLOCK)))
             await pair.quiet()
             assert not write.done()
             await (fenced_s_vol if winner == "a" else fenced_p_vol)(pair)
@@ -195,7 +195,7 @@ async def test_restarted_array_is_ready_only_when_it_has_the_current_keys() -> N
         assert await ready is ScsiStatus.GOOD and await client.keys() == (1, [1])
 
 
-@pytest.mark.parametrize("cdb", [TEST_UNIT_READY, READ, WRITE])
+@pytest.mark.parametrize("cdb", [TEST_UNIT_READY, read_cdb(0), write_cdb(0)])
 async def test_array_without_peer_and_witness_reports_a_path_failure_after_the_hold(cdb: bytes) -> None:
     async with active_active_pair() as pair:
         pair.witness.set_reachable_from(pair.b)

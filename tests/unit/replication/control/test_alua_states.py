@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.pair.states import PairState, PairVerb, Side
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
@@ -17,12 +18,13 @@ from storage_model.standards.scsi_target_port_groups import (
 from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.control.alua_sync import AluaSync
 from target.scsi.unit.lun_mask import LunMask
+from tests.support.cdbs import RESERVE_6, TEST_UNIT_READY
 from tests.support.two_sites import reserving_hosts
 from tests.support.two_sites.array import Site
 from tests.support.two_sites.pairs import Pair, active_active_pair
 from tests.support.two_sites.reserving_hosts import Host
 
-REPORT = bytes.fromhex("a30a00000000000010000000")
+REPORT = build_command("REPORT TARGET PORT GROUPS", read=4096).cdb
 STATE_CHANGED = 0x2A06
 TAGS = {"a": 1, "b": 2}
 OPTIMIZED = AccessState(0)
@@ -192,7 +194,7 @@ async def test_test_unit_ready_reports_a_change_that_had_no_event(pair: Pair) ->
     await pair.mirror()
     client = host(pair.a, "client", 0)
     pair.a.server.peer_port_groups.replace({2: AccessState.STANDBY})
-    assert await client.answer(bytes(6)) == (6, STATE_CHANGED)
+    assert await client.answer(TEST_UNIT_READY) == (6, STATE_CHANGED)
 
 
 async def test_quorum_claim_raises_no_unit_attention(quorum: Pair) -> None:
@@ -203,5 +205,5 @@ async def test_quorum_claim_raises_no_unit_attention(quorum: Pair) -> None:
         await winner.claim()
         await quorum.until(PairState.PAIR)
         assert (await reported(winner))[TAGS[winner.name]] is OPTIMIZED
-        assert [await each.answer(b"\x16") for each in hosts] == [ScsiStatus.GOOD, ScsiStatus.GOOD]
+        assert [await each.answer(RESERVE_6) for each in hosts] == [ScsiStatus.GOOD, ScsiStatus.GOOD]
         await winner.do(PairVerb.SPLIT)

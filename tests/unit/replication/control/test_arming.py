@@ -13,8 +13,9 @@ from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_task import TaskFunction
 from storage_model.volume import MediumFailure, ReplicationRefused
 from target.replication.resync.verify_task import PIECE_REGIONS
+from tests.support.cdbs import RELEASE_6, RESERVE_6
 from tests.support.two_sites.array import BLOCK, block, sleep
-from tests.support.two_sites.cluster import RELEASE, RESERVE, Host, QuorumGroup
+from tests.support.two_sites.cluster import Host, QuorumGroup
 from tests.support.two_sites.link import is_type
 
 RESETS = (TaskFunction.LOGICAL_UNIT_RESET, TaskFunction.TARGET_WARM_RESET, TaskFunction.TARGET_COLD_RESET)
@@ -97,7 +98,7 @@ async def test_owner_that_only_writes_is_mirrored_until_it_loses(cluster: Quorum
 async def test_armed_disk_acknowledges_only_mirrored_writes(
     cluster: QuorumGroup, owner: Host, does_release: bool
 ) -> None:
-    await (owner.send(RELEASE) if does_release else owner.reset())
+    await (owner.send(RELEASE_6) if does_release else owner.reset())
     assert await cluster.is_armed_after(5)
     cluster.wire.cut_at(is_type(FrameType.WRITE), delivered=False)
     assert not await owner.write("in flight")
@@ -144,7 +145,7 @@ async def test_undecided_reserve_of_a_local_challenger_does_not_exclude_the_owne
 ) -> None:
     challenger = cluster.host("a")
     await challenger.reset()
-    assert await challenger.send(RESERVE)  # its shim has yet to claim
+    assert await challenger.send(RESERVE_6)  # its shim has yet to claim
     assert await owner.write() and await owner.reserve()
     assert not await challenger.write()
 
@@ -211,7 +212,7 @@ async def test_disk_is_not_armed_before_its_copy_ends(cluster: QuorumGroup, does
     host.site.control.set_copy_rate(REGION_BYTES // 20)
     await host.site.write(5 * REGION_BYTES // BLOCK, "unmirrored")
     assert await host.reserve()
-    command = asyncio.create_task(host.send(RELEASE) if does_release else host.reset())
+    command = asyncio.create_task(host.send(RELEASE_6) if does_release else host.reset())
     assert not await cluster.is_armed_after(10)
     assert await cluster.is_armed_after(100)
     assert cluster.disks["b"].stored(5 * REGION_BYTES // BLOCK) == "unmirrored"
@@ -220,7 +221,7 @@ async def test_disk_is_not_armed_before_its_copy_ends(cluster: QuorumGroup, does
 
 async def test_reserve_directly_after_a_release_wins(cluster: QuorumGroup) -> None:
     for host in [cluster.host("a", "one"), cluster.host("a", "two"), cluster.host("b")] * 2:
-        assert await host.reserve() and await host.send(RELEASE)
+        assert await host.reserve() and await host.send(RELEASE_6)
 
 
 async def test_renewal_during_the_arming_commit_disarms_the_disk(cluster: QuorumGroup, owner: Host) -> None:

@@ -6,24 +6,19 @@ from collections.abc import AsyncIterator
 import pytest
 
 from storage_model.protocol.link_frames import Frame, FrameType
+from storage_model.reservations.persistent import ReservationType
+from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.link.send_window import MIN_WINDOW_BYTES, SendWindow
 from target.replication.replica.disk_health import DiskWatchdog
 from target.scsi.unit.task import TaskOutcome
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import write_cdb
 from tests.support.plain_write import execute_batched
 from tests.support.two_sites.array import BLOCK, Site, block
 from tests.support.two_sites.hosts import reserve, write
 from tests.support.two_sites.pairs import ActiveActive
-from tests.support.two_sites.reserving_hosts import (
-    EXCLUSIVE_ACCESS,
-    GOOD,
-    PREEMPT_AND_ABORT,
-    WRITE,
-    WRITE_EXCLUSIVE,
-    Host,
-    host,
-)
+from tests.support.two_sites.reserving_hosts import GOOD, Host, host
 
 SITES = pytest.mark.parametrize("name", ["a", "b"])
 
@@ -39,7 +34,9 @@ async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ActiveActive]:
         yield pair
 
 
-async def register(holder_site: Site, rival_site: Site, kind: int = EXCLUSIVE_ACCESS) -> tuple[Host, Host]:
+async def register(
+    holder_site: Site, rival_site: Site, kind: int = ReservationType.EXCLUSIVE_ACCESS
+) -> tuple[Host, Host]:
     """Return the holder of a new persistent reservation, and another registrant."""
     holder = host(holder_site, "holder", 1)
     rival = host(rival_site, "rival", 2)
@@ -48,7 +45,7 @@ async def register(holder_site: Site, rival_site: Site, kind: int = EXCLUSIVE_AC
 
 
 def start_write(writer: Host) -> "asyncio.Task[TaskOutcome]":
-    return asyncio.create_task(execute_batched(writer.site.server, writer.task(WRITE, block("new"))))
+    return asyncio.create_task(execute_batched(writer.site.server, writer.task(write_cdb(0), block("new"))))
 
 
 async def texts(pair: ActiveActive) -> set[str]:
@@ -62,7 +59,9 @@ def can_write(writer: Host) -> bool | None:
 
 
 @SITES
-@pytest.mark.parametrize(("kind", "rival_access"), [(EXCLUSIVE_ACCESS, None), (WRITE_EXCLUSIVE, False)])
+@pytest.mark.parametrize(
+    ("kind", "rival_access"), [(ReservationType.EXCLUSIVE_ACCESS, None), (ReservationType.WRITE_EXCLUSIVE, False)]
+)
 async def test_fast_path_grants_the_access_of_the_reservation(
     pair: ActiveActive, name: str, kind: int, rival_access: bool | None
 ) -> None:
@@ -102,7 +101,7 @@ async def test_preempt_and_abort_waits_for_a_batch_on_a_stalled_disk(
     disk.hold("write")
     writing = start_write(holder)
     await pair.quiet()
-    preempting = asyncio.create_task(rival.preempt(holder, action=PREEMPT_AND_ABORT))
+    preempting = asyncio.create_task(rival.preempt(holder, action=PrOutAction.PREEMPT_AND_ABORT))
     await pair.quiet()
     assert not preempting.done()
     disk.release("write")
@@ -143,7 +142,7 @@ async def test_forwarded_batch_of_a_lost_link_does_not_outlive_a_standalone_pree
     await pair.quiet()
     pair.witness.set_reachable_from(pair.a)
     pair.wire.cut()
-    preempting = asyncio.create_task(rival.preempt(holder, action=PREEMPT_AND_ABORT))
+    preempting = asyncio.create_task(rival.preempt(holder, action=PrOutAction.PREEMPT_AND_ABORT))
     await wait_until(lambda: pair.a.lu.reservation.persistent.holder == rival.nexus, what="the preemption")
     await pair.quiet()
     assert not preempting.done()
@@ -163,9 +162,9 @@ async def test_preempt_and_abort_waits_for_all_pieces_of_a_long_forwarded_write(
     window.piece_bytes = MIN_WINDOW_BYTES
     pair.b.array.link.scheduler.set_window(window)
     blocker = await pair.a.replica.range_lock.acquire(0, BLOCK)  # only the first piece waits
-    writing = asyncio.create_task(holder.run(bytes.fromhex(f"2a000000000000{count:04x}00"), block("new") * count))
+    writing = asyncio.create_task(holder.run(write_cdb(0, count), block("new") * count))
     await pair.quiet()
-    preempting = asyncio.create_task(rival.preempt(holder, action=PREEMPT_AND_ABORT))
+    preempting = asyncio.create_task(rival.preempt(holder, action=PrOutAction.PREEMPT_AND_ABORT))
     await pair.quiet()
     assert pair.b.stored(count - 1) == "new" and not preempting.done()
     pair.a.replica.range_lock.release(blocker)

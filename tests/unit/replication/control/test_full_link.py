@@ -15,19 +15,18 @@ from target.replication.link.scheduler import Traffic
 from target.replication.link.send_window import MIN_WINDOW_BYTES, SendWindow
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import write_cdb
 from tests.support.plain_write import submit_write
 from tests.support.two_sites.array import BLOCK, Site, block
 from tests.support.two_sites.hosts import execute
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair
-
-WRITE_BLOCK_0 = "2a000000000000000100"
 
 
 @pytest.fixture
 async def pair() -> AsyncIterator[ActiveActive]:
     async with active_active_pair() as pair:
         for site in (pair.a, pair.b):
-            await execute(site, WRITE_BLOCK_0, block("old"))
+            await execute(site, write_cdb(0), block("old"))
         yield pair
 
 
@@ -36,7 +35,7 @@ async def queue_write(site: Site, text: str) -> "asyncio.Task[TaskOutcome]":
     window = SendWindow()
     window.free_bytes = 0
     site.array.link.scheduler.set_window(window)
-    task = ScsiTask(site.nexus(), 0, 7, bytes.fromhex(WRITE_BLOCK_0), block(text))
+    task = ScsiTask(site.nexus(), 0, 7, write_cdb(0), block(text))
     write = asyncio.create_task(site.server.execute(task))
     await wait_until(lambda: site.array.link.scheduler._waiting_count > 0, what="a waiting write")
     return write
@@ -89,7 +88,7 @@ async def test_long_write_crosses_a_slow_link_in_pieces(pair: ActiveActive, name
     count = 2 * MIN_WINDOW_BYTES // BLOCK + 1
     data = b"".join(block(str(number)) for number in range(count))
     pair.wire.delivered.clear()
-    outcome = await execute(site, f"2a000000000300{count:04x}00", data)
+    outcome = await execute(site, write_cdb(3, count), data)
     assert (outcome.status, outcome.transfer_length_bytes) == (ScsiStatus.GOOD, len(data))
     assert sum(frame.type is kind for frame in pair.wire.delivered) == 3
     for each in (pair.a, pair.b):
@@ -108,7 +107,7 @@ async def test_forwarded_write_that_an_arbiter_change_overtakes_does_not_fail(
         await receive(frame)
 
     monkeypatch.setattr(pair.a.array, "receive", receive_after_arbiter_change)
-    task = ScsiTask(pair.b.nexus(), 0, 7, bytes.fromhex(WRITE_BLOCK_0), block("new"))
+    task = ScsiTask(pair.b.nexus(), 0, 7, write_cdb(0), block("new"))
     assert (await pair.b.server.execute(task)).status is ScsiStatus.GOOD
     assert pair.a.stored(0) == pair.b.stored(0) == "new"
 
@@ -122,7 +121,7 @@ async def test_partly_forwarded_write_does_not_report_a_unit_attention(
     window.piece_bytes = MIN_WINDOW_BYTES
     pair.b.array.link.scheduler.set_window(window)
     pair.b.server.nexus_established(pair.b.nexus())
-    await execute(pair.b, WRITE_BLOCK_0, block("old"))
+    await execute(pair.b, write_cdb(0), block("old"))
 
     async def receive_and_raise_attention(frame: Frame) -> None:
         if frame.type is FrameType.FORWARD_WRITES:
@@ -131,7 +130,7 @@ async def test_partly_forwarded_write_does_not_report_a_unit_attention(
 
     monkeypatch.setattr(pair.a.array, "receive", receive_and_raise_attention)
     count = 2 * MIN_WINDOW_BYTES // BLOCK
-    task = ScsiTask(pair.b.nexus(), 0, 7, bytes.fromhex(f"2a000000000000{count:04x}00"), block("new") * count)
+    task = ScsiTask(pair.b.nexus(), 0, 7, write_cdb(0, count), block("new") * count)
     assert (await pair.b.server.execute(task)).status is ScsiStatus.GOOD
 
 
@@ -143,7 +142,7 @@ async def test_partly_forwarded_write_stops_if_its_lun_mapping_becomes_stale_whi
     count = 2 * MIN_WINDOW_BYTES // BLOCK
     with scheduler.transfer("another", Traffic.COPY) as blocker, scheduler.transfer("another", Traffic.COPY) as later:
         await blocker.admit(MIN_WINDOW_BYTES)
-        write = asyncio.create_task(execute(pair.b, f"2a000000000000{count:04x}00", block("new") * count))
+        write = asyncio.create_task(execute(pair.b, write_cdb(0, count), block("new") * count))
         await pair.quiet()
         waiting = asyncio.create_task(later.admit(MIN_WINDOW_BYTES))  # passes between the two pieces
         await pair.quiet()
@@ -176,7 +175,7 @@ async def test_write_that_expires_on_the_link_is_sent_again_if_its_host_replies_
 
     pair.b.server.transports.append(SimpleNamespace(ping_nexus=ping_nexus))
     monkeypatch.setattr(pair.a.array, "receive", receive_late)
-    task = ScsiTask(pair.b.nexus(), 0, 7, bytes.fromhex(WRITE_BLOCK_0), block("new"))
+    task = ScsiTask(pair.b.nexus(), 0, 7, write_cdb(0), block("new"))
     assert (await pair.b.server.execute(task)).status is ScsiStatus.GOOD
 
 
@@ -220,6 +219,6 @@ async def test_long_write_with_a_refused_piece_is_sent_again_and_never_gets_busy
     pair.b.server.transports.append(SimpleNamespace(ping_nexus=ping_nexus))
     monkeypatch.setattr(pair.a.array, "receive", expire_second_piece)
     count = 2 * MIN_WINDOW_BYTES // BLOCK
-    task = ScsiTask(pair.b.nexus(), 0, 7, bytes.fromhex(f"2a000000000000{count:04x}00"), block("new") * count)
+    task = ScsiTask(pair.b.nexus(), 0, 7, write_cdb(0, count), block("new") * count)
     assert (await pair.b.server.execute(task)).status is status
     assert [pair.b.stored(lba) for lba in (0, count - 1)] == ["new", "new" if refusals == 1 else ""]

@@ -9,12 +9,12 @@ import pytest
 
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.link_frames import FrameType
+from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.volume import MediumFailure
 from tests.support.two_sites.array import Site
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Group, refusal
 from tests.support.two_sites.reserving_hosts import (
-    CLEAR,
     GOOD,
     IN_DOUBT,
     NO_VOTE,
@@ -83,7 +83,7 @@ async def test_claim_conflicts_only_with_registrations_of_quorum_volume(
 
     assert await refusal(claim()) is Refusal.RESERVED
     assert group.a.epochs == group.b.epochs == epochs and quorum.owner is None
-    assert await registered.out(CLEAR) is GOOD
+    assert await registered.out(PrOutAction.CLEAR) is GOOD
     assert await refusal(claim()) is None
     await group.until(PairState.PAIR)
     group.check_p_vols(group.b)
@@ -154,7 +154,7 @@ async def test_reservations_of_array_that_forced_takeover_prevail(group: Group, 
     assert await host(mine.site, "x", 0xE).register() is GOOD  # committed standalone
     await group.connect()
     assert len(agreed_reservations(data).registrations) == (2 if at == "a" else 3)
-    assert await data.at_a.out(CLEAR) is GOOD  # committed by both arrays again
+    assert await data.at_a.out(PrOutAction.CLEAR) is GOOD  # committed by both arrays again
     agreed_reservations(data)
 
 
@@ -173,7 +173,7 @@ async def test_register_at_any_point_of_reconnect_leaves_equal_state(group: Grou
     await data.holds(data.at_a)
     await group.disconnect()
     await group.b.do(PairVerb.TAKEOVER)
-    assert await data.at_b.out(CLEAR) is GOOD
+    assert await data.at_b.out(PrOutAction.CLEAR) is GOOD
     await group.wire.connect()
     for _ in range(turns):
         await asyncio.sleep(0)

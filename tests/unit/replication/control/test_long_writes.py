@@ -6,21 +6,22 @@ from dataclasses import replace
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.pair.states import PairVerb
 from storage_model.protocol.link_frames import FrameType
-from storage_model.standards.scsi_cdb import FUA
+from storage_model.reservations.persistent import ReservationType
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from target.replication.link.send_window import MIN_WINDOW_BYTES, SendWindow
 from target.replication.replica.disk_health import DiskWatchdog
 from target.scsi.unit.task import ScsiTask, TaskOutcome
+from tests.support.cdbs import TEST_UNIT_READY, read_cdb, write_cdb
 from tests.support.two_sites.array import BLOCK, Site, block
 from tests.support.two_sites.hosts import execute, write
 from tests.support.two_sites.pairs import ActiveActive
-from tests.support.two_sites.reserving_hosts import EXCLUSIVE_ACCESS, GOOD, host
+from tests.support.two_sites.reserving_hosts import GOOD, host
 
 COUNT = (256 << 10) // BLOCK
 LAST = COUNT - 1
-TEST_UNIT_READY = "000000000000"
 SITES = pytest.mark.parametrize("name", ["a", "b"])
 
 
@@ -46,19 +47,15 @@ def get_neighbour(site: Site) -> Site:
 async def read_neighbour(site: Site) -> None:
     """Send a short read to the other volume, after a command that clears its unit attentions."""
     await execute(get_neighbour(site), TEST_UNIT_READY)
-    task = ScsiTask(site.nexus(), get_neighbour(site).lu.lun, 1, bytes.fromhex("28000000000000000100"), b"", BLOCK)
+    task = ScsiTask(site.nexus(), get_neighbour(site).lu.lun, 1, read_cdb(0), b"", BLOCK)
     assert (await site.server.execute(task)).status is GOOD
 
 
-def make_cdb(flags: int = 0) -> bytes:
-    return bytes.fromhex(f"2a{flags:02x}0000000000{COUNT:04x}00")
-
-
-async def count_pieces(pair: ActiveActive, site: Site, flags: int = 0) -> int:
+async def count_pieces(pair: ActiveActive, site: Site, fua: bool = False) -> int:
     """Execute a long write, and return the number of frames that have carried it."""
     data = b"".join(block(str(number)) for number in range(COUNT))
     pair.wire.delivered.clear()
-    outcome = await execute(site, make_cdb(flags).hex(), data)
+    outcome = await execute(site, write_cdb(0, COUNT, fua=fua), data)
     assert (outcome.status, outcome.transfer_length_bytes) == (GOOD, len(data))
     for each in (pair.a, pair.b):
         assert each.disk.volume.contents(0, len(data)) == data
@@ -68,7 +65,7 @@ async def count_pieces(pair: ActiveActive, site: Site, flags: int = 0) -> int:
 async def start_yielding(pair: ActiveActive, site: Site, tag: int = 7) -> "asyncio.Task[TaskOutcome]":
     """Start a long write beside a neighbour, and let it run until it must wait."""
     await read_neighbour(site)
-    task = ScsiTask(site.nexus(), 0, tag, make_cdb(), block("long") * COUNT)
+    task = ScsiTask(site.nexus(), 0, tag, write_cdb(0, COUNT), block("long") * COUNT)
     writing = asyncio.create_task(site.server.execute(task))
     await pair.quiet()
     return writing
@@ -80,11 +77,11 @@ async def test_long_write_is_divided_only_after_a_short_command_to_another_volum
 ) -> None:
     site = pair.site(name)
     assert await count_pieces(pair, site) == 1  # the volume's own hosts at both sites have sent short writes
-    await execute(get_neighbour(site), make_cdb().hex(), block("long") * COUNT)
+    await execute(get_neighbour(site), write_cdb(0, COUNT), block("long") * COUNT)
     await execute(get_neighbour(site), TEST_UNIT_READY)
     assert await count_pieces(pair, site) == 1
     await read_neighbour(site)
-    assert await count_pieces(pair, site, FUA) == 1
+    assert await count_pieces(pair, site, fua=True) == 1
     assert await count_pieces(pair, site) > 1
     for _ in range(16):
         await count_pieces(pair, site)
@@ -92,16 +89,13 @@ async def test_long_write_is_divided_only_after_a_short_command_to_another_volum
 
 
 @SITES
-@pytest.mark.parametrize("command", ["WRITE", "WRITE ATOMIC", "COMPARE AND WRITE"])
+@pytest.mark.parametrize("command", ["WRITE(10)", "WRITE ATOMIC(16)", "COMPARE AND WRITE"])
 async def test_atomic_commands_cross_a_slow_link_whole(pair: ActiveActive, name: str, command: str) -> None:
     site = pair.site(name)
     count = 255 if command == "COMPARE AND WRITE" else COUNT
     data = b"".join(block(f"new {number}") for number in range(count))
-    cdb, data_out = {
-        "WRITE": (make_cdb().hex(), data),
-        "WRITE ATOMIC": (f"9c00{0:016x}0000{count:04x}0000", data),
-        "COMPARE AND WRITE": (f"8900{0:016x}000000{count:02x}0000", bytes(len(data)) + data),
-    }[command]
+    data_out = bytes(len(data)) + data if command == "COMPARE AND WRITE" else data
+    cdb = build_command(command, write=data_out).cdb
 
     await read_neighbour(site)
     for each in (pair.a, pair.b):
@@ -113,14 +107,14 @@ async def test_atomic_commands_cross_a_slow_link_whole(pair: ActiveActive, name:
 
     payloads = [bytes(frame.payload) for frame in pair.wire.delivered]
     is_whole = [data in payload for payload in payloads if data[:BLOCK] in payload]
-    assert set(is_whole) == {command != "WRITE"}
+    assert set(is_whole) == {command != "WRITE(10)"}
 
 
 @SITES
 @pytest.mark.parametrize("reader", ["a", "b"])
 async def test_long_write_yields_to_a_short_read_of_its_own_volume(pair: ActiveActive, name: str, reader: str) -> None:
     async def read(blocks: int) -> None:
-        cdb = bytes.fromhex(f"28000000000000{blocks:04x}00")
+        cdb = read_cdb(0, blocks)
         site = pair.site(reader)
         assert (await site.server.execute(ScsiTask(site.nexus(), 0, 1, cdb, b"", blocks * BLOCK))).status is GOOD
 
@@ -166,7 +160,7 @@ async def test_yielding_write_at_the_s_vol_stops_when_its_host_loses_access(pair
     assert await rival.register() is GOOD
     blocker = await pair.a.replica.range_lock.acquire(0, BLOCK)
     writing = await start_yielding(pair, pair.b)
-    assert await rival.reserve(EXCLUSIVE_ACCESS) is GOOD
+    assert await rival.reserve(ReservationType.EXCLUSIVE_ACCESS) is GOOD
     pair.a.replica.range_lock.release(blocker)
     assert (await writing).status is ScsiStatus.CHECK_CONDITION
     assert pair.a.stored(LAST) == pair.b.stored(LAST) == "old"

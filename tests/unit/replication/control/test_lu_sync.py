@@ -5,15 +5,18 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.errors import RemoteProtocolError
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_mode import CONTROL_SWP, ModePage
+from storage_model.standards.scsi_sense import SenseKey
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
+from tests.support.cdbs import RESERVE_6, TEST_UNIT_READY, read_cdb, write_cdb
 from tests.support.two_sites.array import BLOCK, Site
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Pair
-from tests.support.two_sites.reserving_hosts import UNIT_ATTENTION, WRITE, Host, host
+from tests.support.two_sites.reserving_hosts import Host, host
 
 PARAMETERS_CHANGED = 0x2A01
 RESET = 0x2903
@@ -21,9 +24,8 @@ BUS_RESET = 0x2902
 PROTECTED = (7, 0x2702)
 STOPPED = (2, 0x0402)
 GOOD = ScsiStatus.GOOD
-START = bytes.fromhex("1b0000000100")
-STOP = bytes.fromhex("1b0000000000")
-RESERVE = b"\x16"
+START = build_command("START STOP UNIT", start=True).cdb
+STOP = build_command("START STOP UNIT", start=False).cdb
 
 
 async def started(*, quorum: bool) -> AsyncIterator[Pair]:
@@ -49,9 +51,9 @@ async def protect(requester: Host, *, protected: bool = True) -> None:
     page = bytearray(requester.site.lu.mode_pages[ModePage.CONTROL])
     byte, bit = CONTROL_SWP
     page[byte] = page[byte] & ~bit | (bit if protected else 0)
-    select = bytes((0x15, 0x10, 0, 0, 4 + len(page), 0))
+    select = build_command("MODE SELECT(6)", parameter_list_length=4 + len(page)).cdb
     while (answer := await requester.answer(select, bytes(4) + bytes(page))) is not GOOD:
-        assert isinstance(answer, tuple) and answer[0] == UNIT_ATTENTION
+        assert isinstance(answer, tuple) and answer[0] == SenseKey.UNIT_ATTENTION
 
 
 def protected(pair: Pair) -> tuple[bool, bool]:
@@ -79,11 +81,11 @@ async def test_write_protection_holds_at_both_arrays(pair: Pair, where: str) -> 
         [PARAMETERS_CHANGED],
         [PARAMETERS_CHANGED],
     ]
-    assert await host(pair.a, "writer", 0).answer(WRITE, bytes(BLOCK)) == PROTECTED
+    assert await host(pair.a, "writer", 0).answer(write_cdb(0), bytes(BLOCK)) == PROTECTED
     await pair.a.do(PairVerb.SPLIT)
     await pair.b.do(PairVerb.SWAP_RESYNC)
     await pair.until(PairState.PAIR)
-    assert await host(pair.b, "writer", 0).answer(WRITE, bytes(BLOCK)) == PROTECTED, "after a takeover, too"
+    assert await host(pair.b, "writer", 0).answer(write_cdb(0), bytes(BLOCK)) == PROTECTED, "after a takeover, too"
     await protect(setter, protected=False)
     assert protected(pair) == (False, False)
 
@@ -173,9 +175,9 @@ async def test_a_stopped_unit_is_stopped_at_both_arrays(pair: Pair, where: str) 
     requester = host(pair.a if where == "a" else pair.b, "requester", 0)
     hosts = host(pair.a, "x", 0), host(pair.b, "y", 0)
     assert await requester.answer(STOP) is GOOD
-    assert [await each.answer(bytes(6)) for each in hosts] == [STOPPED, STOPPED]
+    assert [await each.answer(TEST_UNIT_READY) for each in hosts] == [STOPPED, STOPPED]
     assert await requester.answer(START) is GOOD
-    assert [await each.answer(bytes(6)) for each in hosts] == [GOOD, GOOD]
+    assert [await each.answer(TEST_UNIT_READY) for each in hosts] == [GOOD, GOOD]
 
 
 @pytest.mark.parametrize(
@@ -192,7 +194,7 @@ async def test_reset_takes_effect_at_both_arrays(
     there = host(sites[1], "there", 0)
     await protect(there)
     await there.answer(STOP)
-    assert await there.answer(RESERVE) is GOOD
+    assert await there.answer(RESERVE_6) is GOOD
     pair.b.disk.volume.hold("read")
     epoch = pair.a.replica.record.committed.epoch
     await reset(sites[0], function)
@@ -205,7 +207,7 @@ async def test_reset_takes_effect_at_both_arrays(
 async def test_reset_aborts_commands_at_peer_and_waits_for_them(pair: Pair) -> None:
     reader = host(pair.b, "reader", 0)
     pair.b.disk.volume.hold("read")
-    task = reader.task(bytes.fromhex("28000000000000010000"))
+    task = reader.task(read_cdb(0, 256))
     pair.b.lu.direct_volume = None  # disable synchronous reads, so that the read stalls
     reading = asyncio.create_task(pair.b.server.execute(task))
     await pair.quiet()
@@ -226,7 +228,7 @@ async def test_reset_completes_if_peer_does_not_reply(pair: Pair) -> None:
     pair.b.disk.volume.hold("read")
     await pair.a.do(PairVerb.DELETE, force=True)
     await pair.mirror()
-    reading = asyncio.create_task(host(pair.b, "reader", 0).answer(bytes.fromhex("28000000000000010000")))
+    reading = asyncio.create_task(host(pair.b, "reader", 0).answer(read_cdb(0, 256)))
     await pair.quiet()
     pair.a.times_out.set()
     await asyncio.wait_for(reset(pair.a), 5)
@@ -238,15 +240,15 @@ async def test_reset_of_quorum_volume_does_not_affect_reserve_at_peer(quorum: Pa
     """Each host resets the unit and then reserves it (patent Figure 12). Its rival must get no unit attention."""
     await quorum.arm()
     there = host(quorum.b, "there", 0)
-    assert await there.answer(RESERVE) is GOOD
+    assert await there.answer(RESERVE_6) is GOOD
     await reset(quorum.a)
     await quorum.quiet()
     assert quorum.b.lu.reservation.holder == there.nexus
-    assert await there.answer(RESERVE) is GOOD
+    assert await there.answer(RESERVE_6) is GOOD
     await protect(host(quorum.a, "setter", 0))
     await quorum.quiet()
     assert protected(quorum) == (True, True)
-    assert await there.answer(RESERVE) is GOOD
+    assert await there.answer(RESERVE_6) is GOOD
 
 
 @pytest.mark.parametrize("kind", [FrameType.UNIT_CHANGE, FrameType.UNIT_STATE])

@@ -9,29 +9,22 @@ import pytest
 from storage_model.pair.states import FenceLevel, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.link_frames import Answer as LinkAnswer
 from storage_model.protocol.link_frames import Frame, FrameType
+from storage_model.reservations.persistent import ReservationType
 from storage_model.reservations.replicated import SECOND_ARRAY_PORT_OFFSET
 from storage_model.reservations.request import PrOutRequest
 from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_persistent_reservation import BasicParameters, MoveParameters, TransportId
 from storage_model.volume import MediumFailure
+from tests.support.cdbs import RELEASE_6, RESERVE_6, pr_out_cdb, read_cdb, write_cdb
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Pair, refusal
 from tests.support.two_sites.reserving_hosts import (
-    CLEAR,
     CONFLICT,
-    EXCLUSIVE_ACCESS,
     GOOD,
     IN_DOUBT,
     NO_VOTE,
     PATH_UNAVAILABLE,
-    PREEMPT_AND_ABORT,
-    READ,
-    REGISTER,
-    REGISTER_AND_IGNORE,
-    RELEASE,
     UNREACHABLE,
-    WRITE,
-    WRITE_EXCLUSIVE_REGISTRANTS_ONLY,
     Host,
     agreed_reservations,
     check_reservation_updates,
@@ -39,9 +32,6 @@ from tests.support.two_sites.reserving_hosts import (
     reservation_state,
     watch,
 )
-
-RESERVE_6 = bytes.fromhex("160000000000")
-RELEASE_6 = bytes.fromhex("170000000000")
 
 
 @dataclass
@@ -82,9 +72,9 @@ async def test_reservation_made_at_one_array_is_enforced_at_both(at: Setting, fi
     holder, other = (at.a, at.b) if first == "a" else (at.b, at.a)
     assert await holder.register() is GOOD
     assert await holder.reserve() is GOOD
-    assert await other.answer(READ) is CONFLICT
-    assert await other.answer(WRITE, bytes(512)) is CONFLICT
-    assert await holder.answer(READ) is GOOD
+    assert await other.answer(read_cdb(0)) is CONFLICT
+    assert await other.answer(write_cdb(0), bytes(512)) is CONFLICT
+    assert await holder.answer(read_cdb(0)) is GOOD
     assert await other.keys() == await holder.keys() == (1, [holder.key])
     assert await other.reserve() is CONFLICT  # not registered
     assert await other.register() is GOOD
@@ -98,8 +88,8 @@ async def test_same_initiator_port_at_both_arrays_is_two_nexuses(at: Setting) ->
     paths = [host(at.pair.a, "c", 0xC), host(at.pair.b, "c", 0xC)]
     assert await paths[0].register() is GOOD
     assert await paths[0].reserve() is GOOD
-    assert [await path.answer(READ) for path in paths] == [GOOD, CONFLICT]
-    assert await paths[1].out(RELEASE, kind=EXCLUSIVE_ACCESS) is CONFLICT
+    assert [await path.answer(read_cdb(0)) for path in paths] == [GOOD, CONFLICT]
+    assert await paths[1].out(PrOutAction.RELEASE, kind=ReservationType.EXCLUSIVE_ACCESS) is CONFLICT
     assert [nexus.target_port for nexus in agreed_reservations(at.pair).registrations] == [1]
     assert await paths[1].register() is GOOD
     assert sorted(nexus.target_port for nexus in agreed_reservations(at.pair).registrations) == [
@@ -114,7 +104,7 @@ async def test_same_initiator_port_at_both_arrays_is_two_nexuses(at: Setting) ->
 async def test_all_tg_pt_registers_only_ports_of_receiving_array(at: Setting) -> None:
     for site in (at.pair.a, at.pair.b):
         site.server.port_groups.replace(dict.fromkeys((1, 2), site.server.port_groups.state(1)))
-    assert await at.b.out(REGISTER, 0xB, key=0, all_ports=True) is GOOD
+    assert await at.b.out(PrOutAction.REGISTER, 0xB, key=0, all_ports=True) is GOOD
     ports = sorted(nexus.target_port for nexus in agreed_reservations(at.pair).registrations)
     assert ports == [SECOND_ARRAY_PORT_OFFSET + 1, SECOND_ARRAY_PORT_OFFSET + 2]
 
@@ -126,20 +116,20 @@ async def test_spec_i_pt_and_register_and_move_accept_initiator_port_ids(at: Set
     device = TransportId("iqn.2026-11.x:y", None)
     for name, answer in ((device, (5, 0x2600)), (port, GOOD)):
         data = BasicParameters(0, 0xB, spec_i_pt=True, transport_ids=name.encode()).encode()
-        assert await at.b.answer(bytes((0x5F, REGISTER, 0, 0, 0)) + len(data).to_bytes(4, "big"), data) == answer
+        assert await at.b.answer(pr_out_cdb(PrOutAction.REGISTER, 0, len(data)), data) == answer
     assert await at.b.reserve() is GOOD
-    assert await friend.answer(READ) is CONFLICT
+    assert await friend.answer(read_cdb(0)) is CONFLICT
     data = MoveParameters(0xB, 0xF, 1, port.encode()).encode()
-    assert await at.b.answer(bytes((0x5F, 7, 0, 0, 0)) + len(data).to_bytes(4, "big"), data) is GOOD
+    assert await at.b.answer(pr_out_cdb(PrOutAction.REGISTER_AND_MOVE, 0, len(data)), data) is GOOD
     assert (friend.has_access, at.b.has_access) == (True, False)
-    assert await at.a.answer(READ) is CONFLICT
+    assert await at.a.answer(read_cdb(0)) is CONFLICT
     agreed_reservations(at.pair)
 
 
 async def test_invalid_pr_out_at_s_vol_returns_sense_data(at: Setting) -> None:
     assert await at.b.register() is GOOD
     assert await at.b.out(1, kind=0x33) == (5, 0x2400)  # RESERVE: scope and type
-    assert await at.b.answer(bytes.fromhex("5f00000000000000") + b"\x08", bytes(8)) == (5, 0x1A00)
+    assert await at.b.answer(pr_out_cdb(PrOutAction.REGISTER, 0, 8), bytes(8)) == (5, 0x1A00)
 
 
 # Preemption across arrays
@@ -150,20 +140,20 @@ async def test_preempted_host_gets_unit_attention_at_its_own_array(at: Setting, 
     winner, victim = (at.a, at.b) if preempts == "a" else (at.b, at.a)
     await at.holds(victim)
     assert await winner.preempt(victim) is GOOD
-    assert await victim.answer(READ) is CONFLICT  # the conflict takes precedence over the unit attention
+    assert await victim.answer(read_cdb(0)) is CONFLICT  # the conflict takes precedence over the unit attention
     assert await victim.take_unit_attentions() == [0x2A05]
     assert await winner.take_unit_attentions() == []
-    assert await winner.answer(READ) is GOOD
+    assert await winner.answer(read_cdb(0)) is GOOD
     agreed_reservations(at.pair)
 
 
 async def test_release_and_clear_raise_unit_attentions_at_peer(at: Setting) -> None:
     await at.holds(at.a)
-    assert await at.a.out(RELEASE, kind=EXCLUSIVE_ACCESS) is GOOD
-    assert await at.a.reserve(WRITE_EXCLUSIVE_REGISTRANTS_ONLY) is GOOD
-    assert await at.a.out(RELEASE, kind=WRITE_EXCLUSIVE_REGISTRANTS_ONLY) is GOOD
+    assert await at.a.out(PrOutAction.RELEASE, kind=ReservationType.EXCLUSIVE_ACCESS) is GOOD
+    assert await at.a.reserve(ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY) is GOOD
+    assert await at.a.out(PrOutAction.RELEASE, kind=ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY) is GOOD
     assert await at.b.take_unit_attentions() == [0x2A04]
-    assert await at.b.out(CLEAR) is GOOD
+    assert await at.b.out(PrOutAction.CLEAR) is GOOD
     assert await at.a.take_unit_attentions() == [0x2A03]
     assert not agreed_reservations(at.pair).registrations
 
@@ -176,9 +166,9 @@ async def test_preempt_and_abort_waits_for_the_victims_writes_at_the_other_array
     if winner is not at.b:
         assert await winner.register() is GOOD
     at.pair.a.disk.volume.hold("write")
-    write = asyncio.create_task(at.a.answer(WRITE, b"v" * 512))
+    write = asyncio.create_task(at.a.answer(write_cdb(0), b"v" * 512))
     await at.pair.a.disk.volume.until_held("write")
-    preempting = asyncio.create_task(winner.preempt(at.a, action=PREEMPT_AND_ABORT))
+    preempting = asyncio.create_task(winner.preempt(at.a, action=PrOutAction.PREEMPT_AND_ABORT))
     await at.pair.quiet()
     assert not at.a.has_access and not preempting.done()
     at.pair.a.disk.volume.release("write")
@@ -191,12 +181,12 @@ async def test_preempt_and_abort_does_not_wait_for_the_disk_of_a_suspended_s_vol
     """The victim's write has completed standalone at A. B's disk may finish it, but not after a resync has started."""
     await at.holds(at.a)
     at.pair.b.disk.volume.hold("write")
-    write = asyncio.create_task(at.a.answer(WRITE, b"v" * 512))
+    write = asyncio.create_task(at.a.answer(write_cdb(0), b"v" * 512))
     await at.pair.b.disk.volume.until_held("write")
     at.pair.wire.cut()
     assert await write is GOOD
     await at.pair.connect()
-    assert await at.b.preempt(at.a, action=PREEMPT_AND_ABORT) is GOOD and not at.a.has_access
+    assert await at.b.preempt(at.a, action=PrOutAction.PREEMPT_AND_ABORT) is GOOD and not at.a.has_access
     resync = asyncio.create_task(at.pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL))
     await at.pair.quiet()
     assert at.pair.b.replica.state is PairState.PSUE
@@ -207,9 +197,9 @@ async def test_preempt_and_abort_does_not_wait_for_the_disk_of_a_suspended_s_vol
 async def test_preempt_and_abort_at_the_p_vol_waits_for_commands_at_the_s_vol(at: Setting) -> None:
     await at.holds(at.b)
     at.pair.b.disk.volume.hold("read")
-    read = asyncio.create_task(at.b.answer(READ))
+    read = asyncio.create_task(at.b.answer(read_cdb(0)))
     await at.pair.quiet()
-    preempting = asyncio.create_task(at.a.preempt(at.b, action=PREEMPT_AND_ABORT))
+    preempting = asyncio.create_task(at.a.preempt(at.b, action=PrOutAction.PREEMPT_AND_ABORT))
     await at.pair.quiet()
     assert not at.b.has_access and not preempting.done()
     at.pair.b.disk.volume.release("read")
@@ -221,7 +211,7 @@ async def test_preempt_and_abort_whose_own_session_ends_does_not_wait_for_itself
     """A deadlock would block the nexus forever, because a login waits for the commands of the previous session."""
     await at.holds(at.b)
     at.pair.b.state_dir.running.clear()  # stall B's vote
-    preempting = asyncio.create_task(at.a.preempt(at.b, action=PREEMPT_AND_ABORT))
+    preempting = asyncio.create_task(at.a.preempt(at.b, action=PrOutAction.PREEMPT_AND_ABORT))
     await at.pair.quiet()
     ending = asyncio.create_task(at.a.site.server.nexus_lost(at.a.nexus))
     await at.pair.quiet()
@@ -236,9 +226,9 @@ async def test_queued_pr_out_of_preempted_host_is_aborted(at: Setting) -> None:
     """B's REGISTER AND IGNORE EXISTING KEY reaches A before the preemption commits, and must not run after it."""
     await at.holds(at.b)
     at.pair.a.state_dir.running.clear()
-    preempting = asyncio.create_task(at.a.preempt(at.b, action=PREEMPT_AND_ABORT))
+    preempting = asyncio.create_task(at.a.preempt(at.b, action=PrOutAction.PREEMPT_AND_ABORT))
     await at.pair.quiet()
-    late = asyncio.create_task(at.b.out(REGISTER_AND_IGNORE, 0xBB))
+    late = asyncio.create_task(at.b.out(PrOutAction.REGISTER_AND_IGNORE_EXISTING_KEY, 0xBB))
     await at.pair.quiet()
     assert not preempting.done() and not late.done()
     at.pair.a.state_dir.running.set()
@@ -250,14 +240,14 @@ async def test_queued_pr_out_of_preempted_host_is_aborted(at: Setting) -> None:
 async def test_pr_out_sent_after_preemption_is_not_aborted(at: Setting) -> None:
     """B's host registers again while A is still saving the preemption. GOOD must mean that the key is registered."""
     await at.holds(at.b)
-    preempting = asyncio.create_task(at.a.preempt(at.b, action=PREEMPT_AND_ABORT))
+    preempting = asyncio.create_task(at.a.preempt(at.b, action=PrOutAction.PREEMPT_AND_ABORT))
     for _ in range(400):  # the array needs only a few loop iterations
         if not at.b.has_access:
             break
         await asyncio.sleep(0)
     at.pair.a.state_dir.running.clear()
     assert await at.b.take_unit_attentions() == [0x2A05]
-    registering = asyncio.create_task(at.b.out(REGISTER_AND_IGNORE, 0xBB))
+    registering = asyncio.create_task(at.b.out(PrOutAction.REGISTER_AND_IGNORE_EXISTING_KEY, 0xBB))
     await at.pair.quiet()
     assert not preempting.done() and not registering.done()
     at.pair.a.state_dir.running.set()
@@ -276,11 +266,11 @@ async def test_disconnected_s_vol_rejects_reservation_changes(at: Setting) -> No
     await at.pair.quiet()
     unregistered = host(at.pair.b, "x", 0xF)
     assert await unregistered.register() == UNREACHABLE
-    assert await at.b.out(CLEAR) == UNREACHABLE
+    assert await at.b.out(PrOutAction.CLEAR) == UNREACHABLE
     assert await at.b.keys() == (2, [0xA, 0xB])
     assert await unregistered.reserve() == UNREACHABLE  # A may have changed the reservations alone
     assert await at.b.reserve() == UNREACHABLE
-    assert await unregistered.answer(READ) == PATH_UNAVAILABLE
+    assert await unregistered.answer(read_cdb(0)) == PATH_UNAVAILABLE
     await at.pair.connect()
     assert await at.a.preempt(at.b) is GOOD
 
@@ -292,7 +282,7 @@ async def test_disconnected_p_vol_commits_reservation_changes_standalone(at: Set
     if split:
         await at.pair.a.do(PairVerb.SPLIT)
     at.pair.wire.cut()
-    assert await at.a.preempt(at.b, action=PREEMPT_AND_ABORT) is GOOD
+    assert await at.a.preempt(at.b, action=PrOutAction.PREEMPT_AND_ABORT) is GOOD
     assert at.a.has_access and await at.a.keys() == (3, [0xA])
     assert await host(at.pair.a, "x", 0xE).register() is GOOD
     await at.pair.connect()
@@ -324,7 +314,7 @@ async def test_link_loss_at_any_frame_of_preempt_never_admits_two_hosts(
     await at.holds(second)
     watching = asyncio.create_task(watch(at.a, at.b))
     at.pair.wire.cut_at(is_type(kind), delivered=delivered)
-    answer = await first.preempt(second, action=PREEMPT_AND_ABORT)
+    answer = await first.preempt(second, action=PrOutAction.PREEMPT_AND_ABORT)
     await at.pair.quiet()
     assert answer is GOOD or winner == "b"  # the P-VOL's array accepts writes, so it must be able to fence too
     if answer is GOOD:
@@ -409,7 +399,7 @@ async def test_repeated_preempts_with_link_loss_and_crashes_leave_one_holder(at:
             if answer is GOOD:
                 last[:] = [mine]
             elif answer is CONFLICT:  # preempted: register again and retry
-                await mine.out(REGISTER_AND_IGNORE, mine.key)
+                await mine.out(PrOutAction.REGISTER_AND_IGNORE_EXISTING_KEY, mine.key)
             else:
                 assert answer in (NO_VOTE, UNREACHABLE, IN_DOUBT, (6, 0x2A05)), answer
                 await asyncio.sleep(0)
@@ -456,7 +446,7 @@ async def test_split_swap_and_restart_keep_reservations(at: Setting) -> None:
     after = agreed_reservations(at.pair)
     assert after.holder == before.holder and after.generation == before.generation + 1
     assert await at.b.preempt(at.a) is GOOD  # B is now the leader, and the restart left the pair in PSUE
-    assert not at.a.has_access and await at.a.answer(READ) == PATH_UNAVAILABLE
+    assert not at.a.has_access and await at.a.answer(read_cdb(0)) == PATH_UNAVAILABLE
     agreed_reservations(at.pair)
 
 
@@ -527,7 +517,7 @@ async def test_updates_at_superseded_replica_are_discarded(at: Setting) -> None:
     at.pair.wire.cut()
     await at.pair.quiet()
     await at.pair.b.do(PairVerb.TAKEOVER)
-    assert await at.b.out(CLEAR) is GOOD
+    assert await at.b.out(PrOutAction.CLEAR) is GOOD
     assert await host(at.pair.a, "x", 0xE).register() is GOOD  # A is unaware of the takeover
     await at.pair.connect()
     assert not agreed_reservations(at.pair).registrations
@@ -540,7 +530,7 @@ async def test_register_during_reconnect_reaches_superseded_replica(at: Setting,
     at.pair.wire.cut()
     await at.pair.quiet()
     await at.pair.b.do(PairVerb.TAKEOVER)
-    assert await at.b.out(CLEAR) is GOOD
+    assert await at.b.out(PrOutAction.CLEAR) is GOOD
     await at.pair.wire.connect()
     for _ in range(turns):
         await asyncio.sleep(0)
@@ -574,8 +564,8 @@ async def test_an_owner_and_registrations_exclude_each_other(quorum: Setting) ->
     for site in (quorum.pair.a, quorum.pair.b):
         assert await refusal(site.claim()) is Refusal.RESERVED
     assert await quorum.b.reserve() is GOOD
-    assert await quorum.a.answer(WRITE, bytes(512)) is CONFLICT
-    assert await quorum.b.out(CLEAR) is GOOD
+    assert await quorum.a.answer(write_cdb(0), bytes(512)) is CONFLICT
+    assert await quorum.b.out(PrOutAction.CLEAR) is GOOD
     assert await refusal(quorum.pair.a.claim()) is None
 
 
@@ -638,7 +628,7 @@ async def test_malformed_payload_drops_link(at: Setting, kind: FrameType) -> Non
 async def test_update_from_another_epoch_is_rejected(at: Setting) -> None:
     assert await at.a.register() is GOOD
     (first,) = [frame for frame in at.pair.wire.delivered if frame.type is FrameType.RESERVATION]
-    assert await at.a.out(CLEAR) is GOOD
+    assert await at.a.out(PrOutAction.CLEAR) is GOOD
     reply = await at.pair.a.array.link.request(
         Frame(FrameType.RESERVATION, at.pair.b.identity.ldev, epoch=9, payload=first.payload)
     )

@@ -13,6 +13,7 @@ from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
 from storage_model.protocol.link_frames import FrameType
 from target.replication.replica import divergence, failover_state
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import TEST_UNIT_READY, read_cdb
 from tests.support.two_sites.array import SERIALS, Array, sleep
 from tests.support.two_sites.hosts import execute, read, write
 from tests.support.two_sites.link import is_type
@@ -149,7 +150,7 @@ async def test_hosts_retry_at_first_but_the_path_is_never_ready() -> None:
         site.replica.peer.grace_seconds = RECONNECT_GRACE_SECONDS
 
         async def list_codes() -> list[str]:
-            return [(await execute(site, cdb)).sense[12:14].hex() for cdb in ("28000000000100000100", "00" * 6)]
+            return [(await execute(site, cdb)).sense[12:14].hex() for cdb in (read_cdb(1), TEST_UNIT_READY)]
 
         assert await list_codes() == ["040a", "040c"]
         await sleep(RECONNECT_GRACE_SECONDS + 1)

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb
 from storage_model.pair.timeouts import ARBITER_MAX_FAILED_POLLS, ARBITER_POLL_SECONDS, HANDSHAKE_TIMEOUT_SECONDS
 from storage_model.protocol.link_frames import FrameType
@@ -13,12 +14,13 @@ from target.replication.link.heartbeat import Heartbeat
 from target.replication.replica import failover_state
 from target.scsi.unit.task import ScsiTask
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import SYNCHRONIZE_CACHE, read_cdb, write_cdb
 from tests.support.two_sites.array import BLOCK, Site, block, sleep
 from tests.support.two_sites.hosts import execute, read, reserve, write, write_with_retry
 from tests.support.two_sites.link import answers_proposal, is_type
 from tests.support.two_sites.pairs import ActiveActive, InMemorySites, Pair
 
-_SEEK_TO_START = "010000000000"
+_SEEK_TO_START = build_command("REZERO UNIT").cdb
 
 
 def _make_sites(*, active_active: bool) -> InMemorySites:
@@ -59,17 +61,17 @@ async def test_change_of_group_stays_in_pair_and_fails_no_command(active_active:
 
     async def use(site: Site, lba: int) -> None:
         commands = [
-            (f"2a00{lba:08x}00000100", block("x")),  # WRITE
-            (f"8900{lba:016x}000000010000", block("x") + block("y")),  # COMPARE AND WRITE
-            ("35000000000000000000", b""),  # SYNCHRONIZE CACHE
-            (f"2800{lba:08x}00000100", b""),  # READ
+            (write_cdb(lba), block("x")),
+            (build_command("COMPARE AND WRITE", lba=lba, blocks=1).cdb, block("x") + block("y")),
+            (SYNCHRONIZE_CACHE, b""),
+            (read_cdb(lba), b""),
         ]
         while not changed.is_set():
             for cdb, data in commands:
-                task = ScsiTask(site.nexus(), site.lu.lun, lba, bytes.fromhex(cdb), data, BLOCK)
+                task = ScsiTask(site.nexus(), site.lu.lun, lba, cdb, data, BLOCK)
                 outcome = await asyncio.create_task(site.server.execute(task))
                 if outcome.status is not ScsiStatus.GOOD:
-                    failures.append((site.name, cdb, outcome.sense.hex()))
+                    failures.append((site.name, cdb.hex(), outcome.sense.hex()))
 
     async with _make_sites(active_active=active_active) as sites:
         await sites.mirror()

@@ -6,16 +6,17 @@ from dataclasses import replace
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
 from target.replication.replica import failover_state
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import read_cdb
 from tests.support.two_sites.array import BLOCK, Site
 from tests.support.two_sites.hosts import execute
 from tests.support.two_sites.pairs import ActiveActive
 
-WRITE_ATOMIC = "9c00 0000000000000008 0000 0002 0000"
-READ = "2800 00000008 00 0002 00"
+WRITE_ATOMIC = build_command("WRITE ATOMIC(16)", lba=8, blocks=2).cdb
 DATA = b"n" * 2 * BLOCK
 
 
@@ -53,7 +54,7 @@ async def test_read_at_either_array_never_sees_part_of_an_atomic_write(
     paused, resume = pause_in_atomic_write(getattr(pair, slow))
     writing = asyncio.create_task(execute(getattr(pair, writer), WRITE_ATOMIC, DATA))
     await asyncio.wait_for(paused.wait(), 10)
-    reads = [asyncio.create_task(execute(site, READ)) for site in (pair.a, pair.b)]
+    reads = [asyncio.create_task(execute(site, read_cdb(8, 2))) for site in (pair.a, pair.b)]
     await pair.quiet()
     resume.set()
     assert (await writing).status is ScsiStatus.GOOD

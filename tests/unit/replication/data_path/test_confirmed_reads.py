@@ -14,6 +14,7 @@ from target.replication.data_path.confirmed_reads import ConfirmedReads
 from target.replication.replica import failover_state
 from target.runtime.completion import Completion
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import read_cdb, write_cdb
 from tests.support.two_sites.array import BLOCK, Site, block
 from tests.support.two_sites.hosts import execute
 from tests.support.two_sites.pairs import ActiveActive
@@ -26,7 +27,7 @@ async def _started(*, leased: bool) -> ActiveActive:
         site.identity = replace(site.identity, uses_leases=leased)
     await pair.start()
     await pair.mirror()
-    assert (await execute(pair.a, "2a000000000100000100", block("old"))).status == 0
+    assert (await execute(pair.a, write_cdb(1), block("old"))).status == 0
     return pair
 
 
@@ -138,7 +139,7 @@ async def test_range_above_4_gib_is_confirmed(pair: ActiveActive) -> None:
 
 async def test_block_beyond_the_end_is_not_rejected_during_a_tiebreak(pair: ActiveActive) -> None:
     """The peer may have taken over and grown the volume, and hosts try no other path after ILLEGAL REQUEST."""
-    beyond = "2800ffffff0000000100"
+    beyond = read_cdb(0xFFFFFF00)
     assert (await execute(pair.b, beyond)).sense[12:14] == b"\x21\x00"
     pair.witness.set_reachable_from()
     await pair.disconnect()

@@ -1,22 +1,22 @@
 """While a replica has a snapshot, a discard skips the pieces that are holes at both replicas."""
 
 import asyncio
-import struct
 from collections.abc import AsyncIterator
 from unittest.mock import AsyncMock, patch
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol import forward_frames
+from storage_model.standards.scsi_pages import unmap_parameter_list
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
 from target.replication.data_path import holes
 from target.replication.data_path.paired_volume import PairedVolume
 from target.scsi.commands import provisioning
 from target.snapshots.snapshot_volume import SnapshotVolume
-from tests.support.scsi_codecs import unmap_parameter_list
 from tests.support.two_sites.array import BLOCK, REGIONS, Site
 from tests.support.two_sites.pairs import Pair, active_active_pair
 from tests.support.two_sites.reserving_hosts import host
@@ -24,8 +24,8 @@ from tests.support.two_sites.reserving_hosts import host
 REGION_BLOCKS = REGION_BYTES // BLOCK
 BLOCKS = REGIONS * REGION_BLOCKS
 ALL = list(range(REGIONS))
-UNMAP = bytes.fromhex("42000000000000001800"), unmap_parameter_list([(0, BLOCKS)])
-WRITE_SAME = struct.pack(">BBQI", 0x93, 0x08, 0, BLOCKS), bytes(BLOCK)
+UNMAP = build_command("UNMAP", parameter_list_length=24).cdb, unmap_parameter_list([(0, BLOCKS)])
+WRITE_SAME = build_command("WRITE SAME(16)", blocks=BLOCKS, unmap=True).cdb, bytes(BLOCK)
 
 
 @pytest.fixture(autouse=True)

@@ -1,11 +1,11 @@
 """Concurrent UNMAP and WRITE SAME commands wait in their LU's queue while a replica has a snapshot."""
 
 import asyncio
-import struct
 from collections.abc import AsyncIterator
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.standards.scsi_sense import SenseKey, decode_sense
@@ -47,11 +47,13 @@ async def start_commands(pair: Pair, kind: str) -> list[tuple[ScsiTask, "asyncio
     tasks = []
     for lba in range(0, COMMANDS * COMMAND_BLOCKS, COMMAND_BLOCKS):
         if kind == "UNMAP":
-            parameters = struct.pack(">HH4xQI4x", 22, 16, lba, COMMAND_BLOCKS)
-            tasks.append(sender.task(bytes.fromhex("42000000000000001800"), parameters))
+            request = build_command("UNMAP", lba=lba, blocks=COMMAND_BLOCKS)
+            tasks.append(sender.task(request.cdb, request.data_out))
         else:
-            flags = 0x08 if kind == "WRITE SAME with UNMAP" else 0
-            tasks.append(sender.task(struct.pack(">BBQI", 0x93, flags, lba, COMMAND_BLOCKS), bytes(BLOCK)))
+            cdb = build_command(
+                "WRITE SAME(16)", lba=lba, blocks=COMMAND_BLOCKS, unmap=kind == "WRITE SAME with UNMAP"
+            ).cdb
+            tasks.append(sender.task(cdb, bytes(BLOCK)))
     started = [(task, asyncio.create_task(pair.a.server.execute(task))) for task in tasks]
     await pair.quiet()
     return started

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.errors import RemoteProtocolError
 from storage_model.pair.states import PairState
 from storage_model.protocol.forward_frames import BatchPart, ForwardedBatch
@@ -15,6 +16,7 @@ from target.runtime.completion import Completion
 from target.runtime.inflight_limit import InflightLimit
 from target.scsi.unit.task import ScsiTask
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import write_cdb
 from tests.support.plain_write import execute_batched, submit_write
 from tests.support.two_sites.array import BLOCK, block, has_locked_range
 from tests.support.two_sites.hosts import execute, read
@@ -27,7 +29,7 @@ async def pair() -> AsyncIterator[ActiveActive]:
     pair.enable_fast_path()
     async with pair:
         await pair.mirror()
-        assert (await execute(pair.b, "2a000000000000000100", block("marked"))).status == 0
+        assert (await execute(pair.b, write_cdb(0), block("marked"))).status == 0
         yield pair
 
 
@@ -196,7 +198,9 @@ async def test_compare_and_write_waits_for_stalled_forwarded_writes(pair: Active
     written = [write(pair, lba, "b") for lba in (1, 5)]
     await pair.quiet()
     assert texts(pair, 5) == {""}
-    comparing = asyncio.create_task(execute(pair.a, "89000000000000000005000000010000", block("b") + block("c")))
+    comparing = asyncio.create_task(
+        execute(pair.a, build_command("COMPARE AND WRITE", lba=5, blocks=1).cdb, block("b") + block("c"))
+    )
     await pair.quiet()
     disk.release("write")
     assert await outcomes(*written) == [1, 5]
@@ -223,7 +227,7 @@ async def test_stale_write_stays_stale_on_general_path(pair: ActiveActive) -> No
         return False
 
     pair.wire.cut_at(next_heartbeat, delivered=True)
-    task = ScsiTask(pair.b.nexus(), 0, 1, bytes.fromhex("2a000000000000000100"), block("late"))
+    task = ScsiTask(pair.b.nexus(), 0, 1, write_cdb(0), block("late"))
     assert (await asyncio.wait_for(execute_batched(pair.b.server, task), 10)).status is ScsiStatus.BUSY
     assert texts(pair, 0) == {"marked"}
 
@@ -231,7 +235,7 @@ async def test_stale_write_stays_stale_on_general_path(pair: ActiveActive) -> No
 async def test_write_that_goes_stale_behind_ordered_task_gets_busy(pair: ActiveActive) -> None:
     held = await pair.a.replica.range_lock.acquire(0, BLOCK)
     tasks = [
-        ScsiTask(pair.b.nexus(), 0, tag, bytes.fromhex(f"2a000000000{lba}00000100"), block("b"), attribute=attribute)
+        ScsiTask(pair.b.nexus(), 0, tag, write_cdb(lba), block("b"), attribute=attribute)
         for tag, lba, attribute in ((1, 0, TaskAttribute.ORDERED), (2, 1, TaskAttribute.SIMPLE))
     ]
     ordered, late = [asyncio.create_task(pair.b.server.execute(task)) for task in tasks]
@@ -271,7 +275,7 @@ async def test_write_is_retryable_while_peer_takes_over_from_failed_disk(pair: A
     answers: set[str] = set()
 
     async def good() -> bool:
-        outcome = await execute(site, "2a000000000100000100", block("new"))
+        outcome = await execute(site, write_cdb(1), block("new"))
         answers.add(outcome.sense.hex()[4:6] + outcome.sense.hex()[24:28])
         return outcome.status == 0
 

@@ -6,14 +6,16 @@ from dataclasses import replace
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.link_frames import Frame, FrameType, WriteFlag
+from storage_model.standards.scsi_pages import unmap_parameter_list
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.link.send_window import MIN_WINDOW_BYTES, SendWindow
 from target.replication.resync.copy_task import CopyTask
 from target.scsi.unit.task import ScsiTask, TaskOutcome
-from tests.support.scsi_codecs import unmap_parameter_list
+from tests.support.cdbs import SYNCHRONIZE_CACHE, write_cdb
 from tests.support.two_sites.array import BLOCK, REGIONS, block
 from tests.support.two_sites.hosts import execute, write
 from tests.support.two_sites.link import is_type
@@ -21,18 +23,26 @@ from tests.support.two_sites.pairs import ActiveActive
 
 LONG_BLOCKS = 5 * MIN_WINDOW_BYTES // BLOCK + 1
 WRITES = {
-    "one block": ("2a000000000300000100", 1),
-    "FUA": ("2a080000000300000100", 1),
-    "WRITE AND VERIFY": ("2e000000000300000100", 1),
-    "six pieces": (f"2a000000000300{LONG_BLOCKS:04x}00", LONG_BLOCKS),
+    "one block": (write_cdb(3), 1),
+    "FUA": (write_cdb(3, fua=True), 1),
+    "WRITE AND VERIFY": (build_command("WRITE AND VERIFY(10)", lba=3, blocks=1).cdb, 1),
+    "six pieces": (write_cdb(3, LONG_BLOCKS), LONG_BLOCKS),
 }
 COMMANDS = {  # CDB, Data-Out, and the resulting data of blocks 3 and 4
-    "UNMAP": ("42000000000000001800", unmap_parameter_list([(3, 2)]), bytes(2 * BLOCK)),
-    "UNMAP with ANCHOR": ("42010000000000001800", unmap_parameter_list([(3, 2)]), bytes(2 * BLOCK)),
-    "WRITE SAME with UNMAP": ("41080000000300000200", bytes(BLOCK), bytes(2 * BLOCK)),
-    "WRITE SAME with NDOB": ("93010000000000000003000000020000", b"", bytes(2 * BLOCK)),
-    "WRITE SAME with a pattern": ("41000000000300000200", block("s"), block("s") * 2),
-    "WRITE ATOMIC": ("9c000000000000000003000000020000", block("a") * 2, block("a") * 2),
+    "UNMAP": (build_command("UNMAP", parameter_list_length=24).cdb, unmap_parameter_list([(3, 2)]), bytes(2 * BLOCK)),
+    "UNMAP with ANCHOR": (
+        build_command("UNMAP", anchor=True, parameter_list_length=24).cdb,
+        unmap_parameter_list([(3, 2)]),
+        bytes(2 * BLOCK),
+    ),
+    "WRITE SAME with UNMAP": (
+        build_command("WRITE SAME(10)", lba=3, blocks=2, unmap=True).cdb,
+        bytes(BLOCK),
+        bytes(2 * BLOCK),
+    ),
+    "WRITE SAME with NDOB": (build_command("WRITE SAME(16)", lba=3, blocks=2, ndob=True).cdb, b"", bytes(2 * BLOCK)),
+    "WRITE SAME with a pattern": (build_command("WRITE SAME(10)", lba=3, blocks=2).cdb, block("s"), block("s") * 2),
+    "WRITE ATOMIC": (build_command("WRITE ATOMIC(16)", lba=3, blocks=2).cdb, block("a") * 2, block("a") * 2),
 }
 OLD = block("old") * 2
 
@@ -53,11 +63,11 @@ async def pair(request: pytest.FixtureRequest) -> AsyncIterator[ActiveActive]:
         yield pair
 
 
-async def execute_in_one_round_trip(pair: ActiveActive, cdb: str, data: bytes = b"") -> list[Frame]:
+async def execute_in_one_round_trip(pair: ActiveActive, cdb: bytes, data: bytes = b"") -> list[Frame]:
     """Execute a command at B, which may send no frame once it has received one. Return the frames of both arrays."""
     await pair.quiet()
     pair.wire.delivered.clear()
-    running = asyncio.ensure_future(pair.b.server.execute(ScsiTask(pair.b.nexus(), 0, 1, bytes.fromhex(cdb), data)))
+    running = asyncio.ensure_future(pair.b.server.execute(ScsiTask(pair.b.nexus(), 0, 1, cdb, data)))
     with pair.wire.delay_frames_from(pair.a.name):
         await pair.quiet()
         assert not running.done()
@@ -112,15 +122,18 @@ async def test_flush_takes_one_round_trip(
     prepare: Callable[[ActiveActive, pytest.MonkeyPatch], Awaitable[None]],
 ) -> None:
     await prepare(pair, monkeypatch)
-    assert FrameType.FLUSH in [frame.type for frame in await execute_in_one_round_trip(pair, "35" + "00" * 9)]
+    assert FrameType.FLUSH in [frame.type for frame in await execute_in_one_round_trip(pair, SYNCHRONIZE_CACHE)]
 
 
 @pytest.mark.parametrize(
     ("cdb", "data"),
-    [("89000000000000000000000000010000", block("a") + block("c")), ("8b000000000000000000000000010000", block("b"))],
+    [
+        (build_command("COMPARE AND WRITE", blocks=1).cdb, block("a") + block("c")),
+        (build_command("ORWRITE(16)", blocks=1).cdb, block("b")),
+    ],
     ids=["COMPARE AND WRITE", "ORWRITE"],
 )
-async def test_read_modify_write_takes_one_round_trip(pair: ActiveActive, cdb: str, data: bytes) -> None:
+async def test_read_modify_write_takes_one_round_trip(pair: ActiveActive, cdb: bytes, data: bytes) -> None:
     await pair.mirror()
     await pair.lose_witness()  # otherwise the P-VOL's read needs a confirmation, which is another round trip
     assert await write(pair.a, 0, "a")
@@ -162,7 +175,7 @@ async def test_unmap_of_two_ranges_waits_for_the_second(pair: ActiveActive) -> N
     disk = pair.a.disk.volume
     data = unmap_parameter_list([(3, 2), (9, 2)])
     disk.on_call = lambda call: disk.hold("unmap") if call.offset_bytes == 9 * BLOCK else None
-    running = asyncio.ensure_future(execute(pair.b, "42000000000000002800", data))
+    running = asyncio.ensure_future(execute(pair.b, build_command("UNMAP", parameter_list_length=40).cdb, data))
     await pair.quiet()
     assert disk.held("unmap") and not running.done()
     disk.release()
@@ -183,7 +196,7 @@ async def test_write_at_the_p_vol_does_not_complete_a_forwarded_unmap_of_its_blo
     await pair.mirror()
     pair.a.disk.volume.hold("unmap")
     held = await pair.a.replica.range_lock.acquire(3 * BLOCK, BLOCK)
-    writing = asyncio.ensure_future(execute(pair.a, "2a000000000300000200", OLD))
+    writing = asyncio.ensure_future(execute(pair.a, write_cdb(3, 2), OLD))
     await pair.quiet()
     running = await start(pair, "UNMAP")
     pair.a.replica.range_lock.release(held)

@@ -9,15 +9,17 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Side
 from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_target_port_groups import AccessState
 from storage_model.standards.scsi_task import ScsiStatus
+from tests.support.cdbs import SYNCHRONIZE_CACHE, TEST_UNIT_READY, read_cdb, write_cdb
 from tests.support.two_sites.array import BLOCK, Site
 from tests.support.two_sites.link import answers_proposal, is_type
 from tests.support.two_sites.pairs import Pair, refusal
-from tests.support.two_sites.reserving_hosts import READ, WRITE, host
+from tests.support.two_sites.reserving_hosts import host
 
 Step = Callable[[Pair], Awaitable[object]]
 
@@ -168,11 +170,11 @@ async def answers(site: Site) -> tuple[object, ...]:
     client = host(site, "asker", 0)
     await client.take_unit_attentions()
     found = [
-        await client.answer(READ),
-        await client.answer(WRITE, bytes(BLOCK)),
-        await client.answer(bytes(6)),
+        await client.answer(read_cdb(0)),
+        await client.answer(write_cdb(0), bytes(BLOCK)),
+        await client.answer(TEST_UNIT_READY),
     ]
-    sense = decode_sense(bytes((await client.run(bytes.fromhex("0300000012"))).data_in))
+    sense = decode_sense(bytes((await client.run(build_command("REQUEST SENSE", read=18).cdb)).data_in))
     pollable = sense.sense_key, sense.asc_ascq
     assert pollable == (NO_SENSE if found[2] is ScsiStatus.GOOD else found[2]), "REQUEST SENSE must agree"
     return tuple(GOOD if answer is ScsiStatus.GOOD else answer for answer in found)
@@ -195,7 +197,7 @@ async def test_command_results_match_pair_state(
             expected = tuple(PROTECTED if answer == STANDBY else answer for answer in expected)
         assert await answers(site) == expected, site.name
         if both_known and expected[0] is GOOD:
-            flushed = await host(site, "flusher", 0).answer(b"\x35")
+            flushed = await host(site, "flusher", 0).answer(SYNCHRONIZE_CACHE)
             follows = expected[1] == STANDBY and site.replica.state is not PairState.PAIR
             assert (flushed == STANDBY) is follows, "an S-VOL redirects a flush to the P-VOL, except in PAIR"
         s_vol = site.replica.role is PairRole.S_VOL
@@ -212,7 +214,7 @@ async def test_unit_stays_ready_during_role_swap(pairs: Callable[[FenceLevel, bo
     swap = asyncio.create_task(pair.b.do(PairVerb.SWAP_RESYNC))
     await pair.quiet()
     assert pair.a.replica.record.is_role_in_doubt or pair.a.replica.host_gate.close_count
-    polling = asyncio.create_task(client.answer(bytes(6)))
+    polling = asyncio.create_task(client.answer(TEST_UNIT_READY))
     await pair.quiet()
     pair.a.state_dir.running.set()
     await swap

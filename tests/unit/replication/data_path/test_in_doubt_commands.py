@@ -6,20 +6,23 @@ from itertools import count
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.pair.states import FenceLevel
 from storage_model.protocol.link_frames import FrameType
+from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.replica import failover_state
 from target.scsi.unit.task import OUTCOME_UNKNOWN
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import write_cdb
 from tests.support.two_sites.array import Site, block
 from tests.support.two_sites.hosts import write
 from tests.support.two_sites.link import Condition, is_type
 from tests.support.two_sites.pairs import ActiveActive, Pair, active_active_pair
-from tests.support.two_sites.reserving_hosts import GOOD, PREEMPT_AND_ABORT, WRITE, Answer, Host, host
+from tests.support.two_sites.reserving_hosts import GOOD, Answer, Host, host
 
-COMPARE_AND_WRITE = bytes.fromhex("89 00 0000000000000000 000000 01 0000")
-ORWRITE = bytes.fromhex("8b 00 0000000000000000 00000001 0000")
+COMPARE_AND_WRITE = build_command("COMPARE AND WRITE", blocks=1).cdb
+ORWRITE = build_command("ORWRITE(16)", blocks=1).cdb
 
 
 async def compare_and_write(client: Host, victim: Host) -> Answer:
@@ -31,7 +34,7 @@ async def orwrite(client: Host, victim: Host) -> Answer:
 
 
 async def preempt(client: Host, victim: Host) -> Answer:
-    return await client.preempt(victim, action=PREEMPT_AND_ABORT)
+    return await client.preempt(victim, action=PrOutAction.PREEMPT_AND_ABORT)
 
 
 async def unregister(client: Host, victim: Host) -> Answer:
@@ -126,5 +129,5 @@ async def test_compare_and_write_with_the_data_of_another_one_is_not_mistaken_fo
 async def test_forwarded_write_that_may_have_been_executed_does_not_get_busy() -> None:
     async with active_active_pair() as pair:
         pair.wire.cut_at(is_type(FrameType.FORWARDED), delivered=False)
-        assert await host(pair.b, "client", 1).answer(WRITE, block("a")) == (2, 0x040A)
+        assert await host(pair.b, "client", 1).answer(write_cdb(0), block("a")) == (2, 0x040A)
         assert pair.a.stored(0) == "a"

@@ -10,23 +10,25 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.link_frames import FrameType
+from tests.support.cdbs import read_cdb, write_cdb
 from tests.support.two_sites.array import block
 from tests.support.two_sites.pairs import Pair
-from tests.support.two_sites.reserving_hosts import GOOD, READ, WRITE, Host, host
+from tests.support.two_sites.reserving_hosts import GOOD, Host, host
 
 MISCOMPARE = (0xE, 0x1D00)
 PROTECTED = (7, 0x2700)
 ABORTED = (0xB, 0x0000)
 NOT_READY = (2, 0x0400)
-COMPARE_AND_WRITE = bytes((0x89, 0)) + bytes(11) + b"\x01"
-ORWRITE = bytes((0x8B, 0)) + bytes(11) + b"\x01"
+COMPARE_AND_WRITE = build_command("COMPARE AND WRITE", blocks=1).cdb
+ORWRITE = build_command("ORWRITE(16)", blocks=1).cdb
 
-WRITE_SAME = bytes((0x93, 0)) + bytes(11) + b"\x01"
+WRITE_SAME = build_command("WRITE SAME(16)", blocks=1).cdb
 PART_OF_A_BLOCK = b"part"
 """Data-Out of a WRITE that ends inside a block, which needs a read-modify-write (RFC 7143 §11.4.5.1)."""
-WRITE_SAME_UNMAP = bytes((0x93, 0x08)) + bytes(11) + b"\x01"
+WRITE_SAME_UNMAP = build_command("WRITE SAME(16)", blocks=1, unmap=True).cdb
 
 
 @pytest.fixture
@@ -42,7 +44,7 @@ def swap(text_before: str, text_after: str) -> bytes:
 
 async def hosts(pair: Pair) -> tuple[Host, Host, Host]:
     made = host(pair.a, "first", 1), host(pair.a, "second", 2), host(pair.b, "other-site", 3)
-    assert await made[0].answer(WRITE, block("0")) is GOOD
+    assert await made[0].answer(write_cdb(0), block("0")) is GOOD
     return made
 
 
@@ -61,7 +63,7 @@ async def test_chained_compare_and_writes_are_mirrored_in_order(pair: Pair) -> N
     """Each command waits for the previous command's mirrored write, so the frames follow the comparison order."""
     first, second, _ = await hosts(pair)
     chain = [first.answer(COMPARE_AND_WRITE, swap(str(n), str(n + 1))) for n in range(5)]
-    answers = await asyncio.gather(*chain, second.answer(WRITE, block("last")))
+    answers = await asyncio.gather(*chain, second.answer(write_cdb(0), block("last")))
     written = [bytes(frame.payload)[:1] for frame in pair.wire.delivered if frame.type is FrameType.WRITE]
     assert [answer for answer in answers if answer is not GOOD] in ([], [MISCOMPARE] * answers.count(MISCOMPARE))
     numbers = [text for text in written if text.isdigit()]
@@ -80,7 +82,9 @@ async def test_concurrent_orwrites_set_all_bits_at_both_replicas(pair: Pair) -> 
 
 async def test_partial_block_write_is_equal_at_both_replicas(pair: Pair) -> None:
     first, second, _ = await hosts(pair)
-    answers = await asyncio.gather(first.answer(WRITE, PART_OF_A_BLOCK), second.answer(ORWRITE, b"\0" * 8 + b"more"))
+    answers = await asyncio.gather(
+        first.answer(write_cdb(0), PART_OF_A_BLOCK), second.answer(ORWRITE, b"\0" * 8 + b"more")
+    )
     assert set(answers) == {GOOD}
     for site in (pair.a, pair.b):
         assert bytes(await site.disk.volume.read(0, 16)) == b"part\0\0\0\0more\0\0\0\0"
@@ -93,7 +97,7 @@ async def test_s_vol_rejects_compare_and_write_and_orwrite(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize(
-    ("cdb", "data"), [(COMPARE_AND_WRITE, swap("0", "1")), (ORWRITE, block("1")), (WRITE, PART_OF_A_BLOCK)]
+    ("cdb", "data"), [(COMPARE_AND_WRITE, swap("0", "1")), (ORWRITE, block("1")), (write_cdb(0), PART_OF_A_BLOCK)]
 )
 async def test_read_modify_write_is_aborted_if_p_vol_swaps_away_and_back(pair: Pair, cdb: bytes, data: bytes) -> None:
     """The data that the command read is stale, because the other site has written since."""
@@ -107,18 +111,18 @@ async def test_read_modify_write_is_aborted_if_p_vol_swaps_away_and_back(pair: P
         await site.do(PairVerb.SWAP_RESYNC)
         await pair.until(PairState.PAIR)
         if text:
-            assert await other_site.answer(WRITE, block(text)) is GOOD
+            assert await other_site.answer(write_cdb(0), block(text)) is GOOD
     pair.a.disk.volume.release("read")
     assert await slow == ABORTED
     assert pair.a.stored(0) == pair.b.stored(0) == "b"
-    assert await first.answer(READ) is GOOD
+    assert await first.answer(read_cdb(0)) is GOOD
 
 
 @pytest.mark.parametrize(
     ("cdb", "data"),
     [
-        (WRITE, block("late")),
-        (WRITE, PART_OF_A_BLOCK),
+        (write_cdb(0), block("late")),
+        (write_cdb(0), PART_OF_A_BLOCK),
         (COMPARE_AND_WRITE, swap("0", "late")),
         (ORWRITE, block("late")),
         (WRITE_SAME, block("late")),
@@ -137,7 +141,7 @@ async def test_queued_command_of_former_owner_is_aborted(cdb: bytes, data: bytes
             await pair.a.do(PairVerb.RESYNC, claim=owner.nexus)
             await pair.until(PairState.PAIR)
             if owner is former:
-                assert await former.answer(WRITE, block("0")) is GOOD
+                assert await former.answer(write_cdb(0), block("0")) is GOOD
                 pair.a.disk.volume.hold("read")
                 first = asyncio.create_task(former.answer(COMPARE_AND_WRITE, swap("0", "1")))
                 await pair.quiet()
@@ -146,7 +150,7 @@ async def test_queued_command_of_former_owner_is_aborted(cdb: bytes, data: bytes
         pair.a.disk.volume.release("read")
         assert (await first, await late) == (ABORTED, ABORTED)
         assert pair.a.stored(0) == pair.b.stored(0) == "0"
-        assert await latter.answer(WRITE, block("mine")) is GOOD
+        assert await latter.answer(write_cdb(0), block("mine")) is GOOD
 
 
 async def test_swap_between_compare_and_write_fails_the_command(pair: Pair) -> None:

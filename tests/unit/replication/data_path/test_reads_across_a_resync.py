@@ -5,12 +5,14 @@ from collections.abc import AsyncIterator, Callable, Sequence
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, Extent
 from target.replication.replica import record_changes
 from target.replication.replica.disk_health import DiskWatchdog
 from target.scsi.unit.task import TaskOutcome
+from tests.support.cdbs import read_cdb, write_cdb
 from tests.support.fake_disk import FakeDisk
 from tests.support.two_sites.array import BLOCK, block
 from tests.support.two_sites.hosts import execute, read, write
@@ -18,9 +20,9 @@ from tests.support.two_sites.pairs import ActiveActive
 
 LBA = 1 << 10
 """A block that the resync does not copy."""
-READ = f"2800{LBA:08x}00000100"
-READ_WITH_FUA = f"2808{LBA:08x}00000100"
-GET_LBA_STATUS = f"9e12{LBA:016x}000000180000"
+READ = read_cdb(LBA)
+READ_WITH_FUA = read_cdb(LBA, fua=True)
+GET_LBA_STATUS = build_command("GET LBA STATUS", lba=LBA, read=24).cdb
 COMMANDS = pytest.mark.parametrize("cdb", [READ, READ_WITH_FUA, GET_LBA_STATUS], ids=["batch", "general", "status"])
 
 
@@ -83,7 +85,7 @@ def get_disk(pair: ActiveActive) -> SlowDisk:
     return pair.a.disk.volume
 
 
-async def start_read_and_end_resync(pair: ActiveActive, cdb: str) -> "asyncio.Task[TaskOutcome]":
+async def start_read_and_end_resync(pair: ActiveActive, cdb: bytes) -> "asyncio.Task[TaskOutcome]":
     disk = get_disk(pair)
     disk.is_ready.clear()
     disk.has_waiter.clear()
@@ -99,7 +101,7 @@ async def start_read_and_end_resync(pair: ActiveActive, cdb: str) -> "asyncio.Ta
 
 
 @COMMANDS
-async def test_read_does_not_return_a_later_write_before_the_s_vol_has_it(pair: ActiveActive, cdb: str) -> None:
+async def test_read_does_not_return_a_later_write_before_the_s_vol_has_it(pair: ActiveActive, cdb: bytes) -> None:
     """A read at the S-VOL that starts after this one has ended would otherwise return older data."""
     reading = await start_read_and_end_resync(pair, cdb)
     pair.b.disk.volume.hold("write")
@@ -116,12 +118,12 @@ async def test_read_does_not_return_a_later_write_before_the_s_vol_has_it(pair: 
 
 
 @COMMANDS
-async def test_read_does_not_return_a_later_write_that_a_takeover_has_discarded(pair: ActiveActive, cdb: str) -> None:
+async def test_read_does_not_return_a_later_write_that_a_takeover_has_discarded(pair: ActiveActive, cdb: bytes) -> None:
     reading = await start_read_and_end_resync(pair, cdb)
     await pair.until_failover_ready()
     pair.witness.set_reachable_from(pair.b)
     with pair.wire.delay_frames_from("a"):
-        writing = asyncio.create_task(execute(pair.a, f"2a00{LBA:08x}00000100", block("new")))
+        writing = asyncio.create_task(execute(pair.a, write_cdb(LBA), block("new")))
         await pair.quiet()
         pair.wire.cut()
     assert await write(pair.b, 0, "after the takeover")
@@ -133,13 +135,15 @@ async def test_read_does_not_return_a_later_write_that_a_takeover_has_discarded(
 
 
 @COMMANDS
-async def test_read_does_not_return_a_write_that_a_forced_takeover_has_discarded(pair: ActiveActive, cdb: str) -> None:
+async def test_read_does_not_return_a_write_that_a_forced_takeover_has_discarded(
+    pair: ActiveActive, cdb: bytes
+) -> None:
     """Without the witness, the pair passes from COPY through PAIR to PSUE in one epoch."""
     pair.witness.set_reachable_from()
     reading = await start_read_and_end_resync(pair, cdb)
     await pair.quiet()
     with pair.wire.delay_frames_from("a"):
-        writing = asyncio.create_task(execute(pair.a, f"2a00{LBA:08x}00000100", block("new")))
+        writing = asyncio.create_task(execute(pair.a, write_cdb(LBA), block("new")))
         await pair.quiet()
         pair.wire.cut()
     await pair.until(PairState.PSUE)

@@ -6,12 +6,14 @@ from dataclasses import replace
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import FenceLevel, PairState, PairVerb, Side
 from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.link.send_window import SendWindow
 from target.replication.replica.unreadable import SKIP_BYTES
 from target.scsi.unit.task import ScsiTask
+from tests.support.cdbs import write_cdb
 from tests.support.plain_write import submit_write
 from tests.support.two_sites.array import BLOCK, block
 from tests.support.two_sites.pairs import ActiveActive, Pair
@@ -141,20 +143,27 @@ async def test_region_with_an_unreadable_block_gets_writes_at_once_after_the_fir
 @pytest.mark.parametrize(
     ("cdb", "data", "at_target"),
     [
-        pytest.param(f"2a00{PENDING:08x}00000100", block("new"), "", id="WRITE"),
-        pytest.param(f"8900{PENDING:016x}000000010000", block("old") + block("new"), "new", id="COMPARE AND WRITE"),
-        pytest.param(f"9c00{PENDING:016x}000000010000", block("new"), "new", id="WRITE ATOMIC"),
+        pytest.param(write_cdb(PENDING), block("new"), "", id="WRITE"),
+        pytest.param(
+            build_command("COMPARE AND WRITE", lba=PENDING, blocks=1).cdb,
+            block("old") + block("new"),
+            "new",
+            id="COMPARE AND WRITE",
+        ),
+        pytest.param(
+            build_command("WRITE ATOMIC(16)", lba=PENDING, blocks=1).cdb, block("new"), "new", id="WRITE ATOMIC"
+        ),
     ],
 )
 @pytest.mark.parametrize("name", ["a", "b"], ids=["local", "forwarded"])
-async def test_only_plain_writes_are_deferred(name: str, cdb: str, data: bytes, at_target: str) -> None:
+async def test_only_plain_writes_are_deferred(name: str, cdb: bytes, data: bytes, at_target: str) -> None:
     pair = ActiveActive()
     for site in (pair.a, pair.b):
         site.identity = replace(site.identity, has_atomic_writes=True)
     async with pair:
         resume = await begin_resync(pair)
         site = pair.site(name)
-        outcome = await site.server.execute(ScsiTask(site.nexus(), 0, 1, bytes.fromhex(cdb), data))
+        outcome = await site.server.execute(ScsiTask(site.nexus(), 0, 1, cdb, data))
         assert outcome.status is ScsiStatus.GOOD
         assert (pair.a.stored(PENDING), pair.b.stored(PENDING)) == ("new", at_target)
         await end_resync(pair, resume)

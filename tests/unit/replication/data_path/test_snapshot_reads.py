@@ -7,6 +7,7 @@ import pytest
 from storage_model.pair.states import PairState
 from target.replication.replica import record_changes
 from target.snapshots.interfaces import RegionLost
+from tests.support.cdbs import read_cdb
 from tests.support.two_sites.array import BLOCK, Site
 from tests.support.two_sites.hosts import execute
 from tests.support.two_sites.pairs import Pair, active_active_pair
@@ -75,6 +76,6 @@ async def test_hung_disk_of_the_peer_does_not_hold_the_write(pair: Pair) -> None
 async def test_read_repair_keeps_the_snapshot(name: str) -> None:
     async with active_active_pair() as pair:
         number = await break_block_of_snapshot(pair, site := pair.site(name))
-        assert bytes((await execute(site, "28000000000800000800")).data_in)[:3] == b"old"
+        assert bytes((await execute(site, read_cdb(8, 8))).data_in)[:3] == b"old"
         await pair.split()
         assert await read_snapshot(site, number) == b"old"

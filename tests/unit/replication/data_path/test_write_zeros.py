@@ -1,11 +1,11 @@
 """WRITE SAME with zeros and without UNMAP: the blocks take space on both replicas, but no data crosses the link."""
 
-import struct
 from collections.abc import AsyncIterator
 from typing import cast
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairVerb
 from storage_model.standards.scsi_task import ScsiStatus
@@ -31,8 +31,8 @@ async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Pair]:
 
 async def zero(site: Site) -> None:
     """Zero all blocks but the first."""
-    cdb = struct.pack(">BBQI2x", 0x93, 0, 1, SIZE_BYTES // BLOCK - 1)
-    assert (await execute(site, cdb.hex(), bytes(BLOCK))).status is ScsiStatus.GOOD
+    cdb = build_command("WRITE SAME(16)", lba=1, blocks=SIZE_BYTES // BLOCK - 1).cdb
+    assert (await execute(site, cdb, bytes(BLOCK))).status is ScsiStatus.GOOD
 
 
 async def check_zeroed(*sites: Site) -> None:

@@ -14,14 +14,12 @@ from storage_model.volume import MediumFailure, SpaceExhausted
 from target.replication.data_path.p_vol import MAX_CONCURRENT_FLUSHES
 from target.replication.replica import local_disk
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import SYNCHRONIZE_CACHE, read_cdb, write_cdb
 from tests.support.fake_disk import Call, FakeDisk
 from tests.support.plain_write import submit_write
 from tests.support.two_sites.array import BLOCK, Site, block
 from tests.support.two_sites.hosts import execute, read, write, write_with_retry
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair, refusal
-
-_FLUSH = "35000000000000000000"
-_READ_1 = "28000000000100000100"
 
 
 def expire_watchdog(site: Site) -> None:
@@ -44,7 +42,7 @@ async def test_stalled_p_vol_disk_fails_over_to_peer(pair: ActiveActive, host: s
     site = {"a": pair.a, "b": pair.b}[host]
     disk = pair.a.disk.volume
     disk.hold("write")
-    late = asyncio.create_task(execute(site, "2a000000000100000100", block("late")))
+    late = asyncio.create_task(execute(site, write_cdb(1), block("late")))
     await hanging(pair, pair.a)
     outcome = await late
     assert outcome.status is ScsiStatus.CHECK_CONDITION and outcome.sense[12:14] == b"\x04\x0a"
@@ -63,7 +61,7 @@ async def test_stalled_s_vol_disk_suspends_pair_and_both_sites_continue(pair: Ac
     assert await write(pair.a, 1, "old")
     disk = pair.b.disk.volume
     disk.hold("read")
-    reading = asyncio.create_task(execute(pair.b, _READ_1))
+    reading = asyncio.create_task(execute(pair.b, read_cdb(1)))
     await hanging(pair, pair.b)
     outcome = await reading
     assert outcome.status is ScsiStatus.GOOD or outcome.sense[12:14] == b"\x04\x0a"
@@ -96,7 +94,7 @@ async def test_write_waits_while_both_disks_are_stalled(pair: ActiveActive) -> N
 async def test_array_with_stalled_disk_yields_tiebreak_after_link_loss(pair: ActiveActive) -> None:
     disk = pair.a.disk.volume
     disk.hold("write")
-    writing = asyncio.create_task(execute(pair.a, "2a000000000100000100", block("a")))
+    writing = asyncio.create_task(execute(pair.a, write_cdb(1), block("a")))
     await pair.quiet()
     pair.witness.set_reachable_from()
     pair.wire.cut()
@@ -114,7 +112,7 @@ async def test_forced_delete_is_rejected_while_abandoned_write_is_in_flight(pair
     """Without the pair, no resync would overwrite the abandoned write."""
     disk = pair.a.disk.volume
     disk.hold("write")
-    writing = asyncio.create_task(execute(pair.a, "2a000000000100000100", block("a")))
+    writing = asyncio.create_task(execute(pair.a, write_cdb(1), block("a")))
     await pair.quiet()
     pair.witness.set_reachable_from()
     pair.wire.cut()
@@ -160,7 +158,7 @@ async def test_unreadable_block_is_read_from_peer_and_repaired(bad: str, caplog:
             assert await read(site, 9) == "data"
         (line,) = caplog.messages
         assert "cannot read 512 bytes at 4608 (EIO)" in line
-        page = await execute(site, "28000000000800000800")
+        page = await execute(site, read_cdb(8, 8))
         assert bytes(page.data_in)[BLOCK : BLOCK + 4] == b"data"
         assert site.stored(9) == "data", "the block must be rewritten"
         assert pair.a.replica.state is pair.b.replica.state is PairState.PAIR
@@ -170,7 +168,7 @@ async def test_block_unreadable_at_both_replicas_returns_medium_error(pair: Acti
     for site in (pair.a, pair.b):
         cannot_read(site.disk.volume, 9)
     for site in (pair.a, pair.b):
-        outcome = await execute(site, "28000000000900000100")
+        outcome = await execute(site, read_cdb(9))
         assert outcome.sense[2] & 0x0F == 3 and outcome.sense[12:14] == b"\x11\x00"
 
 
@@ -225,7 +223,7 @@ async def test_end_of_earlier_resync_keeps_disk_failed_flag(pair: ActiveActive) 
 
 
 async def _flushed(site: Site) -> bool:
-    outcome = await execute(site, _FLUSH)
+    outcome = await execute(site, SYNCHRONIZE_CACHE)
     assert outcome.status is ScsiStatus.GOOD or outcome.sense[12:14] == b"\x04\x0a"
     return outcome.status is ScsiStatus.GOOD
 
@@ -234,7 +232,7 @@ async def test_stalled_flush_also_fails_the_flushes_that_are_queued_behind_it(pa
     pair.a.disk.volume.hold("flush")
     flushes = []
     for _ in range(MAX_CONCURRENT_FLUSHES + 2):
-        flushes.append(asyncio.create_task(execute(pair.a, _FLUSH)))
+        flushes.append(asyncio.create_task(execute(pair.a, SYNCHRONIZE_CACHE)))
         await pair.quiet()
     for _ in range(DISK_FLUSH_TIMEOUT_TICKS + 1):
         pair.a.replica.watched_disk.tick()

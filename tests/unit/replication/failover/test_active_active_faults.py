@@ -4,6 +4,7 @@ import asyncio
 from dataclasses import replace
 from functools import partial
 
+from initiator_shim.named_commands import build_command
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus
@@ -15,7 +16,7 @@ from tests.support.two_sites.link import Condition, answers_proposal
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair, refusal
 from tests.support.two_sites.reserving_hosts import GOOD, NOT_CURRENT, host
 
-_SWAP_5 = "89000000000000000005000000010000"
+_SWAP_5 = build_command("COMPARE AND WRITE", lba=5, blocks=1).cdb
 
 
 def _is_write(frame: Frame) -> bool:

@@ -4,21 +4,24 @@ import asyncio
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.link_frames import Frame, FrameType
+from storage_model.reservations.persistent import ReservationType
+from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.replica import failover_state
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import TEST_UNIT_READY, pr_out_cdb
 from tests.support.two_sites.array import block
 from tests.support.two_sites.hosts import execute, read, reserve, write
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair
 
-_REGISTER = "5f000000000000001800"
-_RESERVE = "5f010500000000001800"
-_PREEMPT_AND_ABORT = "5f050500000000001800"
-_TEST_UNIT_READY = "00"
-_LBA_STATUS_600 = "9e120000000000000258000000400000"
-_WRITE_SAME_ALL = "93000000000000000000000006000000"
+_REGISTER = pr_out_cdb(PrOutAction.REGISTER)
+_RESERVE = pr_out_cdb(PrOutAction.RESERVE, ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY)
+_PREEMPT_AND_ABORT = pr_out_cdb(PrOutAction.PREEMPT_AND_ABORT, ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY)
+_LBA_STATUS_600 = build_command("GET LBA STATUS", lba=600, read=64).cdb
+_WRITE_SAME_ALL = build_command("WRITE SAME(16)", blocks=1536).cdb
 
 
 def keys(own: int, other: int) -> bytes:
@@ -128,7 +131,7 @@ async def test_s_vol_is_not_ready_after_link_loss_without_witness(pair: ActiveAc
     await pair.lose_witness()
     pair.wire.cut()
     await wait_until(lambda: pair.b.replica.state is PairState.PSUE, what="B self-fences")
-    assert (await execute(pair.b, _TEST_UNIT_READY)).status is ScsiStatus.CHECK_CONDITION
+    assert (await execute(pair.b, TEST_UNIT_READY)).status is ScsiStatus.CHECK_CONDITION
 
 
 async def test_read_sends_one_confirm_while_peer_saves_new_epoch(pair: ActiveActive) -> None:

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
+from initiator_shim.named_commands import build_command
 from storage_model.errors import CheckCondition
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.standards.scsi_task import ScsiStatus
@@ -28,7 +29,7 @@ async def test_hosts_at_both_arrays_write_one_volume(pair: ActiveActive) -> None
 
 
 async def test_compare_and_write_at_both_arrays_has_one_winner(pair: ActiveActive) -> None:
-    cdb = "8900000000000000000500000001" + "0000"
+    cdb = build_command("COMPARE AND WRITE", lba=5, blocks=1).cdb
     outcomes = await asyncio.gather(
         execute(pair.a, cdb, block("") + block("a")), execute(pair.b, cdb, block("") + block("b"))
     )

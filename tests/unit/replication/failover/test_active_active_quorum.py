@@ -169,7 +169,7 @@ async def test_owner_keeps_volume_after_its_disk_fails(pair: ActiveActive, lost:
 async def test_claim_is_rejected_and_reserves_nothing(pair: ActiveActive) -> None:
     claim = encode_claim(pair.b.nexus())
     command = PairControlOut(PairOut.SWAP_RESYNC, parameter_list_length=len(claim))
-    outcome = await execute(pair.b, command.encode().hex(), claim)
+    outcome = await execute(pair.b, command.encode(), claim)
     assert outcome.status is ScsiStatus.CHECK_CONDITION
     assert int.from_bytes(outcome.sense[12:14]) == Refusal.NOT_QUORUM.asc_ascq
     assert not pair.b.lu.reservation.is_in_use

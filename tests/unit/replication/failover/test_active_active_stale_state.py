@@ -5,14 +5,17 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.pair.states import PairState, PairVerb, Side
+from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.replica import failover_state, quorum_state, record_changes
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import write_cdb
 from tests.support.two_sites.array import Site, block
 from tests.support.two_sites.hosts import read, reserve, write
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair
-from tests.support.two_sites.reserving_hosts import CONFLICT, GOOD, NOT_CURRENT, PREEMPT_AND_ABORT, WRITE, Host, host
+from tests.support.two_sites.reserving_hosts import CONFLICT, GOOD, NOT_CURRENT, Host, host
 
 
 @pytest.fixture
@@ -68,16 +71,16 @@ async def test_host_preempted_during_handshake_cannot_write(pair: ActiveActive) 
     challenger, holder = await rivals(pair, pair.a, pair.b)
     with pair.wire.delay_frames_from(pair.b.name):
         await pair.connect()
-        assert await challenger.preempt(holder, action=PREEMPT_AND_ABORT) == GOOD
-        assert await challenger.answer(WRITE, block("new")) == GOOD
+        assert await challenger.preempt(holder, action=PrOutAction.PREEMPT_AND_ABORT) == GOOD
+        assert await challenger.answer(write_cdb(0), block("new")) == GOOD
         await holder.take_unit_attentions()
-        late = asyncio.gather(holder.answer(WRITE, block("fenced")), holder.reserve())
+        late = asyncio.gather(holder.answer(write_cdb(0), block("fenced")), holder.reserve())
         await pair.quiet()
     written, reserved = await late
     assert written == ScsiStatus.BUSY and reserved != GOOD
     await pair.until_failover_ready()
     await holder.take_unit_attentions()
-    assert await holder.answer(WRITE, block("fenced")) == CONFLICT
+    assert await holder.answer(write_cdb(0), block("fenced")) == CONFLICT
     assert pair.a.stored(0) == pair.b.stored(0) == "new"
 
 
@@ -97,11 +100,16 @@ async def test_host_cannot_write_before_its_array_learns_of_write_protection(pai
     far = host(pair.b, "far", 2)
     control = bytearray(pair.a.lu.mode_pages[0x0A])
     control[4] |= 0x08  # SWP
-    assert await near.answer(bytes((0x15, 0x10, 0, 0, 4 + len(control))), bytes(4) + control) == GOOD
+    assert (
+        await near.answer(
+            build_command("MODE SELECT(6)", parameter_list_length=4 + len(control)).cdb, bytes(4) + control
+        )
+        == GOOD
+    )
     with pair.wire.delay_frames_from(pair.a.name, once=lambda: pair.a.replica.is_connected):
         await pair.connect()
         await far.take_unit_attentions()
-        late = asyncio.create_task(far.answer(WRITE, block("late")))
+        late = asyncio.create_task(far.answer(write_cdb(0), block("late")))
         await pair.quiet()
     assert await late == (7, 0x2702)
 

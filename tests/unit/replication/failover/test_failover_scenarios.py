@@ -7,6 +7,7 @@ import pytest
 
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import InTransition
+from tests.support.cdbs import write_cdb
 from tests.support.pages import page
 from tests.support.two_sites.array import Site, block, sleep
 from tests.support.two_sites.hosts import execute, read
@@ -57,7 +58,7 @@ async def _serves(site: Site) -> bool:
     """Return whether a host can write and read at this site. Like Linux, it retries during an ALUA transition."""
     try:
         async with asyncio.timeout(0.5):
-            while (outcome := await execute(site, "2a000000000100000100", block("x"))).sense[12:14] == b"\x04\x0a":
+            while (outcome := await execute(site, write_cdb(1), block("x"))).sense[12:14] == b"\x04\x0a":
                 await sleep(_RETRY_SECONDS)
             return outcome.status is ScsiStatus.GOOD and await read(site, 1) == "x"
     except TimeoutError:

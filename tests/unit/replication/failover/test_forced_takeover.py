@@ -11,12 +11,12 @@ from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut, encode_claim
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.standards.scsi_task import ScsiStatus
+from tests.support.cdbs import RESERVE_6
 from tests.support.two_sites.array import Site
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Pair, refusal
 from tests.support.two_sites.reserving_hosts import Answer, Host
 
-RESERVE_6 = bytes((0x16, 0, 0, 0, 0, 0))
 AFTER = StatusFlag.SUPERSEDED | StatusFlag.PEER_SUPERSEDED | StatusFlag.SPLIT_BRAIN
 
 

@@ -8,10 +8,12 @@ import pytest
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.pair.timeouts import DISK_FLUSH_TIMEOUT_TICKS
 from storage_model.protocol.link_frames import Frame, FrameType
+from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
 from target.replication.replica import failover_state
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import SYNCHRONIZE_CACHE, pr_out_cdb
 from tests.support.two_sites.array import Site
 from tests.support.two_sites.hosts import execute, read, write, write_with_retry
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair, refusal
@@ -22,7 +24,9 @@ def _is_proposal(frame: Frame) -> bool:
 
 
 async def _register(site: Site) -> bool:
-    outcome = await execute(site, "5f060000000000001800", bytes(8) + (7).to_bytes(8) + bytes(8))
+    outcome = await execute(
+        site, pr_out_cdb(PrOutAction.REGISTER_AND_IGNORE_EXISTING_KEY), bytes(8) + (7).to_bytes(8) + bytes(8)
+    )
     return outcome.status is ScsiStatus.GOOD
 
 
@@ -120,7 +124,7 @@ async def test_reservations_change_while_a_resync_is_in_doubt(pair: ActiveActive
 async def test_flush_on_stalled_s_vol_times_out_after_the_pair_was_suspended(pair: ActiveActive) -> None:
     """The flush holds the write gate, so it would block every later commit at that array."""
     pair.b.disk.volume.hold("flush")
-    flushing = asyncio.create_task(execute(pair.b, "35000000000000000000"))
+    flushing = asyncio.create_task(execute(pair.b, SYNCHRONIZE_CACHE))
     await pair.quiet()
     await pair.b.replica.group.suspend(pair.b.replica, "a fault")
     for _ in range(DISK_FLUSH_TIMEOUT_TICKS + 1):

@@ -11,8 +11,9 @@ from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
 from storage_model.protocol.link_frames import FrameType
 from target.replication.link.heartbeat import Heartbeat
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import RELEASE_6
 from tests.support.two_sites.array import sleep
-from tests.support.two_sites.cluster import RELEASE, Host, QuorumGroup
+from tests.support.two_sites.cluster import Host, QuorumGroup
 from tests.support.two_sites.link import answers_proposal, is_type
 from tests.support.two_sites.pairs import refusal
 
@@ -139,7 +140,7 @@ async def test_handover_keeps_only_an_owner_at_the_remaining_site(has_witness: b
 
 async def test_handover_that_crosses_a_winning_claim_is_repeated() -> None:
     async with running_cluster(has_witness=False) as (cluster, owner):
-        assert await owner.send(RELEASE)
+        assert await owner.send(RELEASE_6)
         secondary = cluster.disks["b"]
 
         claim = secondary.do(PairVerb.SWAP_RESYNC, claim=cluster.host("b").nexus)
@@ -164,7 +165,7 @@ async def test_standalone_array_arbitrates_challenges_and_releases() -> None:
 
         assert await challenge(rival)
         assert not await owner.write()
-        assert await rival.send(RELEASE)
+        assert await rival.send(RELEASE_6)
         assert await owner.reserve()
 
 
@@ -200,7 +201,7 @@ async def test_split_group_lets_only_its_owner_renew() -> None:
 @pytest.mark.parametrize("has_committed", [True, False])
 async def test_claim_in_doubt_leaves_at_most_one_writer(has_witness: bool, has_committed: bool) -> None:
     async with running_cluster(has_witness=has_witness) as (cluster, owner):
-        assert await owner.send(RELEASE)
+        assert await owner.send(RELEASE_6)
         rival = cluster.host("b")
         lost_frame = answers_proposal(cluster.wire) if has_committed else is_type(FrameType.PROPOSE)
         cluster.wire.cut_at(lost_frame, delivered=False)
@@ -224,7 +225,7 @@ async def test_release_and_claim_keep_the_register() -> None:
     async with running_cluster() as (cluster, owner):
         register = cluster.a.group.replicas.shared_arbiter
 
-        assert await owner.send(RELEASE)
+        assert await owner.send(RELEASE_6)
         assert await cluster.host("b").reserve()
 
         assert cluster.b.group.replicas.shared_arbiter == register

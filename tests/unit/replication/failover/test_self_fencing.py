@@ -11,6 +11,7 @@ from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS, SLOW_STATE_SAVE_TICKS, STATE_SAVE_TIMEOUT_TICKS
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.site_names import SiteNames
+from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
@@ -18,14 +19,13 @@ from target.replication.failover.self_fencing import SelfFencing
 from target.replication.replica import failover_state, peer_requests
 from target.runtime.state_watchdog import StateWatchdog
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import TEST_UNIT_READY, pr_out_cdb, write_cdb
 from tests.support.health import health_text, suggested_commands
 from tests.support.two_sites.array import Site, block, sleep
 from tests.support.two_sites.hosts import execute, read, write, write_with_retry
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair
 
-_TEST_UNIT_READY = "000000000000"
-_WRITE_1 = "2a000000000100000100"
-_REGISTER = "5f060000000000001800", bytes(8) + (7).to_bytes(8) + bytes(8)
+_REGISTER = pr_out_cdb(PrOutAction.REGISTER_AND_IGNORE_EXISTING_KEY), bytes(8) + (7).to_bytes(8) + bytes(8)
 
 
 class Link:
@@ -98,7 +98,7 @@ def repair_state_directory(site: Site) -> None:
     site.state_dir.running.set()
 
 
-async def is_not_ready(site: Site, cdb: str, data: bytes = b"") -> bool:
+async def is_not_ready(site: Site, cdb: bytes, data: bytes = b"") -> bool:
     outcome = await execute(site, cdb, data)
     return outcome.status is ScsiStatus.CHECK_CONDITION and outcome.sense[2] & 0x0F == 2
 
@@ -114,7 +114,7 @@ async def test_peer_serves_hosts_while_state_directory_is_unusable(pair: Watched
     break_state_directory(bad, fault)
     await wait_until(partial(register, good), what="a reservation change")
     await write_with_retry(pair, good, 1, "new")
-    assert await is_not_ready(bad, _TEST_UNIT_READY) and await read(bad, 1) is None
+    assert await is_not_ready(bad, TEST_UNIT_READY) and await read(bad, 1) is None
     repair_state_directory(bad)
     await pair.until_failover_ready()
     assert bad.stored(1) == "new" and bad.control.reservations.record == good.control.reservations.record
@@ -124,7 +124,7 @@ async def test_peer_serves_hosts_while_state_directory_is_unusable(pair: Watched
 async def test_write_that_cannot_save_its_dirty_bit_gets_a_retryable_error(pair: Watched, fault: str) -> None:
     """Multipath software does not retry MEDIUM ERROR, and a command that never ends costs the host its timeout."""
     break_state_directory(pair.a, fault)
-    assert await is_not_ready(pair.a, _WRITE_1, block("new"))
+    assert await is_not_ready(pair.a, write_cdb(1), block("new"))
 
 
 async def test_isolated_array_resumes_if_its_peer_is_dead(pair: Watched) -> None:
@@ -205,5 +205,5 @@ async def test_operator_of_an_isolated_array_is_sent_to_the_state_directory(pair
     await wait_until(lambda: pair.fencing[pair.b].reason, what="the isolation")
     status = pair.b.control.status()
     assert "state directory" in health_text(status) and not suggested_commands(status)
-    outcome = await execute(pair.b, PairControlOut(PairOut.TAKEOVER, PairOption.FORCE).encode().hex())
+    outcome = await execute(pair.b, PairControlOut(PairOut.TAKEOVER, PairOption.FORCE).encode())
     assert decode_sense(outcome.sense).asc_ascq == Refusal.ISOLATED.asc_ascq

@@ -12,15 +12,13 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairState, PairVerb, Refusal
 from storage_model.standards.scsi_task import ScsiStatus
 from target.scsi.unit.task import ScsiTask
+from tests.support.cdbs import RELEASE_6, RESERVE_6, write_cdb
 from tests.support.two_sites.array import BLOCK, Site
 from tests.support.two_sites.pairs import Group, Pair, refusal
 
 GOOD = ScsiStatus.GOOD
 BUSY = ScsiStatus.BUSY
 CONFLICT = ScsiStatus.RESERVATION_CONFLICT
-RESERVE = bytes([0x16, 0, 0, 0, 0, 0])
-RELEASE = bytes([0x17, 0, 0, 0, 0, 0])
-WRITE = bytes([0x2A, *bytes(7), 1, 0])
 
 
 class Login:
@@ -37,7 +35,7 @@ class Login:
         await self.site.server.nexus_lost(self.nexus)
 
     async def run(self, cdb: bytes) -> ScsiStatus:
-        data = bytes(BLOCK) if cdb == WRITE else b""
+        data = bytes(BLOCK) if cdb == write_cdb(0) else b""
         return ScsiStatus((await self.site.server.execute(ScsiTask(self.nexus, self.site.lu.lun, 1, cdb, data))).status)
 
     async def claim(self) -> Refusal | None:
@@ -56,7 +54,7 @@ async def pair() -> AsyncIterator[Pair]:
 async def owner_at(pair: Pair, name: str = "a") -> Login:
     """Log a host in at the named site, reserve and claim the volume, and wait for PAIR."""
     login = Login(pair.a if name == "a" else pair.b, 1)
-    assert await login.run(RESERVE) is GOOD
+    assert await login.run(RESERVE_6) is GOOD
     assert await login.claim() is None
     await pair.until(PairState.PAIR)
     return login
@@ -70,10 +68,10 @@ async def test_new_login_of_the_owner_is_the_owner(pair: Pair, site: str, first:
     await old.out()
     new = Login(old.site, 2)
     if first == "WRITE":
-        assert await new.run(WRITE) is GOOD
-    assert await new.run(RESERVE) is GOOD
+        assert await new.run(write_cdb(0)) is GOOD
+    assert await new.run(RESERVE_6) is GOOD
     assert await new.claim() is None
-    assert await new.run(WRITE) is GOOD
+    assert await new.run(write_cdb(0)) is GOOD
     assert old.site.replica.record.committed.epoch == epoch
 
 
@@ -82,15 +80,15 @@ async def test_second_login_with_same_name_is_not_owner_while_owner_is_logged_in
     old = await owner_at(pair)
     new = Login(pair.a, 2)
     pair.a.lu.reservation.clear()  # like a reset, so that only the ownership blocks the new login
-    assert await new.run(WRITE) is CONFLICT
+    assert await new.run(write_cdb(0)) is CONFLICT
     assert await new.claim() is Refusal.MIRRORING
     await pair.a.control.withdraw(new.nexus)
-    assert await new.run(RELEASE) is GOOD
-    assert await old.run(WRITE) is GOOD
+    assert await new.run(RELEASE_6) is GOOD
+    assert await old.run(write_cdb(0)) is GOOD
     await pair.a.do(PairVerb.SPLIT)
     await pair.disconnect()
     assert await new.claim() is Refusal.PEER_UNREACHABLE
-    assert await old.run(WRITE) is GOOD
+    assert await old.run(write_cdb(0)) is GOOD
 
 
 async def test_first_of_several_new_logins_is_owner_until_it_logs_out(pair: Pair) -> None:
@@ -98,40 +96,40 @@ async def test_first_of_several_new_logins_is_owner_until_it_logs_out(pair: Pair
     second = Login(pair.a, 2)
     third = Login(pair.a, 3)
     await old.out()
-    assert await second.run(WRITE) is GOOD
+    assert await second.run(write_cdb(0)) is GOOD
     pair.a.lu.reservation.clear()
     again = Login(pair.a, 1)  # the same nexus that won the claim
-    assert (await third.run(WRITE), await again.run(WRITE)) == (CONFLICT, CONFLICT)
+    assert (await third.run(write_cdb(0)), await again.run(write_cdb(0))) == (CONFLICT, CONFLICT)
     assert await again.claim() is Refusal.OWNED
     await pair.a.control.withdraw(again.nexus)
-    assert await second.run(WRITE) is GOOD
+    assert await second.run(write_cdb(0)) is GOOD
     await second.out()
-    assert await again.run(WRITE) is GOOD
-    assert await third.run(WRITE) is CONFLICT
+    assert await again.run(write_cdb(0)) is GOOD
+    assert await third.run(write_cdb(0)) is CONFLICT
 
 
 async def test_same_name_at_the_other_array_is_another_host(pair: Pair) -> None:
     old = await owner_at(pair)
     await old.out()
     namesake = Login(pair.b, 2, "host-a")
-    assert await namesake.run(WRITE) is CONFLICT
+    assert await namesake.run(write_cdb(0)) is CONFLICT
     assert await namesake.claim() is Refusal.MIRRORING
 
 
 async def test_new_login_gets_busy_until_commands_of_old_login_complete(pair: Pair) -> None:
     old = await owner_at(pair)
     pair.a.disk.volume.hold("write")
-    writing = asyncio.create_task(old.run(WRITE))
+    writing = asyncio.create_task(old.run(write_cdb(0)))
     await pair.quiet()
     leaving = asyncio.create_task(old.out())
     await pair.quiet()
     new = Login(pair.a, 2)
-    assert (await new.run(RESERVE), await new.run(WRITE)) == (BUSY, BUSY)
+    assert (await new.run(RESERVE_6), await new.run(write_cdb(0))) == (BUSY, BUSY)
     pair.a.lu.reservation.clear()
-    assert (await new.run(RESERVE), await new.run(WRITE)) == (BUSY, BUSY)
+    assert (await new.run(RESERVE_6), await new.run(write_cdb(0))) == (BUSY, BUSY)
     pair.a.disk.volume.release("write")
     await asyncio.gather(writing, leaving)
-    assert (await new.run(RESERVE), await new.run(WRITE)) == (GOOD, GOOD)
+    assert (await new.run(RESERVE_6), await new.run(write_cdb(0))) == (GOOD, GOOD)
 
 
 @pytest.mark.parametrize("released", [False, True])
@@ -141,9 +139,9 @@ async def test_new_login_is_owner_after_array_restart(pair: Pair, released: bool
     await pair.a.start()
     await pair.connect()
     new = Login(pair.a, 2)
-    assert await new.run(WRITE) is GOOD
+    assert await new.run(write_cdb(0)) is GOOD
     if released:
-        assert await new.run(RELEASE) is GOOD
+        assert await new.run(RELEASE_6) is GOOD
         assert pair.a.owner is pair.b.owner is None
     else:
         assert await new.claim() is None
@@ -157,16 +155,16 @@ async def test_new_login_keeps_the_volume_without_the_link(pair: Pair) -> None:
     await pair.disconnect()
     new = Login(pair.a, 2)
     assert await new.claim() is None
-    assert await new.run(WRITE) is GOOD
+    assert await new.run(write_cdb(0)) is GOOD
     await pair.connect()
     await pair.until(PairState.PAIR)
-    assert await new.run(WRITE) is GOOD
+    assert await new.run(write_cdb(0)) is GOOD
 
 
 async def test_release_from_new_login_ends_ownership(pair: Pair) -> None:
     old = await owner_at(pair)
     await old.out()
-    assert await Login(pair.a, 2).run(RELEASE) is GOOD
+    assert await Login(pair.a, 2).run(RELEASE_6) is GOOD
     await pair.until(PairState.PSUS)
     assert pair.a.owner is None
 
@@ -176,7 +174,7 @@ async def test_release_while_disconnected_is_applied_after_restart(pair: Pair) -
     old = await owner_at(pair)
     await old.out()
     await pair.disconnect()
-    assert await Login(pair.a, 2).run(RELEASE) is GOOD
+    assert await Login(pair.a, 2).run(RELEASE_6) is GOOD
     await pair.a.crash()
     await pair.a.start()
     await pair.connect()
@@ -189,7 +187,7 @@ async def test_late_withdrawal_of_old_login_does_not_affect_new_login(pair: Pair
     new = Login(pair.a, 2)
     assert await new.claim() is None
     await pair.a.control.withdraw(old.nexus)
-    assert pair.a.owner is not None and await new.run(WRITE) is GOOD
+    assert pair.a.owner is not None and await new.run(write_cdb(0)) is GOOD
 
 
 async def test_the_reservation_moves_over_to_the_new_login(pair: Pair) -> None:
@@ -197,10 +195,10 @@ async def test_the_reservation_moves_over_to_the_new_login(pair: Pair) -> None:
     third = Login(pair.a, 1, "third")
     await old.out()
     new = Login(pair.a, 2)
-    assert await new.run(WRITE) is GOOD
-    assert await third.run(RESERVE) is CONFLICT
-    assert await new.run(RELEASE) is GOOD
-    assert await third.run(RESERVE) is GOOD
+    assert await new.run(write_cdb(0)) is GOOD
+    assert await third.run(RESERVE_6) is CONFLICT
+    assert await new.run(RELEASE_6) is GOOD
+    assert await third.run(RESERVE_6) is GOOD
 
 
 async def test_owner_named_in_forced_takeover_may_log_in_with_another_isid(pair: Pair) -> None:
@@ -209,8 +207,8 @@ async def test_owner_named_in_forced_takeover_may_log_in_with_another_isid(pair:
     await pair.b.do(PairVerb.TAKEOVER, claim=named)
     third = Login(pair.b, 1, "third")
     new = Login(pair.b, 2)
-    assert await third.run(WRITE) is CONFLICT
-    assert await new.run(WRITE) is GOOD
+    assert await third.run(write_cdb(0)) is CONFLICT
+    assert await new.run(write_cdb(0)) is GOOD
 
 
 async def test_new_login_is_the_owner_in_a_group() -> None:
@@ -226,5 +224,5 @@ async def test_new_login_is_the_owner_in_a_group() -> None:
         await old.out()
         new = Login(quorum, 2)
         assert await new.claim() is None
-        assert await new.run(WRITE) is GOOD
+        assert await new.run(write_cdb(0)) is GOOD
         assert group.b.epochs == epochs

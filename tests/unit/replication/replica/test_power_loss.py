@@ -5,15 +5,17 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.errors import CheckCondition
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import FenceLevel, PairState, PairVerb, Refusal, Side
 from storage_model.volume import MediumFailure, NotReady, ReplicationRefused, VolumeError
+from tests.support.cdbs import write_cdb
 from tests.support.two_sites.array import BLOCK, Site, block
 from tests.support.two_sites.pairs import Group, Pair, refusal
-from tests.support.two_sites.reserving_hosts import GOOD, WRITE, host
+from tests.support.two_sites.reserving_hosts import GOOD, host
 
-WRITE_SAME_UNMAP = bytes.fromhex("41080000000000000100")
+WRITE_SAME_UNMAP = build_command("WRITE SAME(10)", blocks=1, unmap=True).cdb
 PER_REGION = REGION_BYTES // BLOCK
 FETCHED = 0
 LEFT = 5 * PER_REGION
@@ -193,7 +195,7 @@ async def test_a_hole_that_is_written_through_survives_a_loss_of_power(pair: Pai
     await pair.mirror()
     pair.a.lu.is_write_through = True
     hosts = host(pair.a, "host", 1)
-    assert await hosts.answer(WRITE, block("old")) is GOOD
+    assert await hosts.answer(write_cdb(0), block("old")) is GOOD
     assert await hosts.answer(WRITE_SAME_UNMAP, bytes(BLOCK)) is GOOD
     await pair.lose_power(victim)
     await pair.recover()

@@ -2,13 +2,13 @@
 
 import asyncio
 import re
-import struct
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairRecord, commit_epoch
 from storage_model.pair.replacement import with_empty_peer
@@ -465,8 +465,8 @@ def list_unmaps(sites: Sites) -> list[int]:
 
 def make_unmap(sites: Sites) -> ScsiTask:
     """Return a host's UNMAP of the first 12 regions of the P-VOL "data"."""
-    parameters = struct.pack(">HH4xQI4x", 22, 16, 0, 12 * REGION_BYTES // BLOCK)
-    return host(sites.a.members["data"], "trim", 0).task(bytes.fromhex("42000000000000001800"), parameters)
+    request = build_command("UNMAP", lba=0, blocks=12 * REGION_BYTES // BLOCK)
+    return host(sites.a.members["data"], "trim", 0).task(request.cdb, request.data_out)
 
 
 async def unmap_all(sites: Sites) -> list[int]:

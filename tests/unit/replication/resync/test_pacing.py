@@ -9,12 +9,10 @@ from storage_model.pair.states import PairState, PairVerb
 from target.replication.data_path.copy_report import send_report
 from target.replication.resync import copy_task
 from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import TEST_UNIT_READY, write_cdb
 from tests.support.two_sites.array import BLOCK, REGIONS, Site, block, has_locked_range
 from tests.support.two_sites.hosts import execute
 from tests.support.two_sites.pairs import Pair, active_active_pair
-
-WRITE = "2a000000000000000100"
-TEST_UNIT_READY = "000000000000"
 
 
 class StoppedTime:
@@ -110,9 +108,9 @@ async def test_host_write_is_load_at_both_sites_but_a_path_check_is_not(*, is_fa
             pair.enable_fast_path()
         site = pair.b if is_forwarded else pair.a
         loads = [each.server.host_load for each in (pair.a, pair.b)]
-        await execute(site, WRITE, block("first"))
+        await execute(site, write_cdb(0), block("first"))
         before = [each.commands for each in loads]
         await execute(site, TEST_UNIT_READY)
         assert [each.commands for each in loads] == before
-        assert (await execute(site, WRITE, block("second"))).status == 0
+        assert (await execute(site, write_cdb(0), block("second"))).status == 0
         assert all(load.commands > count for load, count in zip(loads, before, strict=True))

@@ -86,7 +86,7 @@ async def find_mismatch(pair: Pair, region: int = 3) -> None:
 async def resync(pair: Pair, site: Site, action: PairOut, options: PairOption = PairOption.NONE) -> None:
     """Split the pair, and send an operator's resync command."""
     await site.do(PairVerb.SPLIT)
-    assert (await execute(site, PairControlOut(action, options).encode().hex())).status is ScsiStatus.GOOD
+    assert (await execute(site, PairControlOut(action, options).encode())).status is ScsiStatus.GOOD
     await pair.until(PairState.PAIR)
 
 
@@ -122,7 +122,7 @@ async def test_repair_is_refused_while_the_snapshot_of_its_target_fails(
     await find_mismatch(pair)
     await pair.a.do(PairVerb.SPLIT)
     kept, target = (pair.a, pair.b) if source is PairOption.GOOD_P_VOL else (pair.b, pair.a)
-    repair = PairControlOut(PairOut.RESYNC, source).encode().hex()
+    repair = PairControlOut(PairOut.RESYNC, source).encode()
 
     with patch.object(target.array.snapshots, "create", side_effect=error):
         assert (await execute(pair.site(requester), repair)).status is ScsiStatus.CHECK_CONDITION

@@ -26,10 +26,10 @@ from target.testing.harness.processes import free_port, running
 from target.testing.harness.waiting import wait_until
 from tests.support.backups import RARELY, scribble
 from tests.support.browser import DEADLINE_SECONDS, Browser, open_browser
-from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites, write_cdb
+from tests.support.cdbs import RESERVE_6, write_cdb
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, manage
 from tests.support.quorum_sites import quorum_sites, send
-from tests.support.shims import RESERVE_6
 
 PAIRS = (
     PairSpec("db", "64MiB", active_active=True, group="shop"),
