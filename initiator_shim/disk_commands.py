@@ -6,6 +6,8 @@ reservation commands has the prefix ``pr_``, and a VPD page has the prefix ``vpd
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
+from dataclasses import replace
+from enum import IntEnum
 from typing import Any
 
 from pyscsi.pyscsi.scsi_cdb_readcapacity10 import ReadCapacity10
@@ -31,7 +33,9 @@ from storage_model.standards.scsi_cdb import PrInAction
 from storage_model.standards.scsi_log import LogPage, PageControl, decode_log_parameters
 from storage_model.standards.scsi_mode import ALL_PAGES, NO_PAGE, ModeField
 from storage_model.standards.scsi_pages import (
+    Association,
     Designator,
+    DesignatorType,
     VpdPage,
     decode_designators,
     decode_luns,
@@ -160,8 +164,8 @@ class DiskCommands(ABC):
         return data
 
     def vpd_supported_pages(self) -> list[int]:
-        """Return the codes of the disk's VPD pages, which compare equal to the members of :class:`VpdPage`."""
-        return list(self.vpd_page(VpdPage.SUPPORTED_PAGES)[4:])
+        """Return the codes of the disk's VPD pages, as members of :class:`VpdPage` if it has them."""
+        return [_find_member(VpdPage, code) for code in self.vpd_page(VpdPage.SUPPORTED_PAGES)[4:]]
 
     def vpd_unit_serial_number(self) -> str:
         """Return the serial number without its padding."""
@@ -169,7 +173,14 @@ class DiskCommands(ABC):
 
     def vpd_device_identification(self) -> list[Designator]:
         """Return the designators of the logical unit, of the session's target port, and of the target."""
-        return decode_designators(self.vpd_page(VpdPage.DEVICE_IDENTIFICATION))
+        return [
+            replace(
+                each,
+                designator_type=_find_member(DesignatorType, each.designator_type),
+                association=_find_member(Association, each.association),
+            )
+            for each in decode_designators(self.vpd_page(VpdPage.DEVICE_IDENTIFICATION))
+        ]
 
     def vpd_block_limits(self) -> BlockLimits:
         """Return the limits of transfers, UNMAP and WRITE SAME."""
@@ -216,8 +227,8 @@ class DiskCommands(ABC):
         return page
 
     def log_supported_pages(self) -> list[int]:
-        """Return the codes of the disk's log pages, which compare equal to the members of :class:`LogPage`."""
-        return list(self._read_log_page(LogPage.SUPPORTED_PAGES))
+        """Return the codes of the disk's log pages, as members of :class:`LogPage` if it has them."""
+        return [_find_member(LogPage, code) for code in self._read_log_page(LogPage.SUPPORTED_PAGES)]
 
     def log_sense(self, page: LogPage | int) -> dict[int, int]:
         """Return the cumulative values of a log page by parameter code, each as an unsigned number."""
@@ -342,6 +353,11 @@ def _check_length(name: str, data: bytes, length: int) -> bytes:
     if len(data) < length:
         raise MalformedReply(f"{name}: the reply has only {len(data)} of {length} bytes")
     return data
+
+
+def _find_member(names: type[IntEnum], value: int) -> int:
+    """Return the member that has ``value``, or else the plain number."""
+    return next((member for member in names if member == value), value)
 
 
 def _check_page(name: str, returned: int, requested: int) -> None:

@@ -155,7 +155,7 @@ def _list_fields(cdb: bytes, parameters: bytes) -> Iterator[str]:
     fields = decode_fields(cdb)
     if command.code == OperationCode.PERSISTENT_RESERVE_OUT and len(parameters) == BASIC_LENGTH:
         keys = BASIC_PARAMETER_LIST.parse(parameters)  # REGISTER AND MOVE has them at the same place
-        fields |= {"key": keys.key, "action_key": keys.action_key}
+        fields |= {"reservation_key": keys.key, "service_action_reservation_key": keys.action_key}
 
     for field, value in fields.items():
         is_first_page = field == "page_code" and fields.get("evpd", True)

@@ -17,6 +17,7 @@ from pairvol.testing import (
     BlockLimits,
     Capacity,
     CheckCondition,
+    DesignatorType,
     Device,
     InquiryData,
     IscsiArray,
@@ -163,7 +164,8 @@ def test_identity_of_a_volume(iscsi_array_factory: ArrayFactory) -> None:
     assert (disk.inquiry().vendor, disk.inquiry().product) == ("ACME", "Disk 9")
     assert (disk.read_capacity().blocks, disk.read_capacity().block_size) == (16384, 512)
     assert disk.report_luns() == [0, 300]
-    assert array.volume().wwid[1:] in [each.value.hex() for each in disk.vpd_device_identification()]
+    (naa,) = (each for each in disk.vpd_device_identification() if each.designator_type is DesignatorType.NAA)
+    assert naa.value.hex() == array.volume().wwid[1:]
     assert LogPage.READ_ERROR_COUNTERS in disk.log_supported_pages()
 
 

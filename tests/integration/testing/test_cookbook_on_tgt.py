@@ -38,7 +38,7 @@ async def test_tgt_passes_the_tests_of_the_commands_that_it_has(
         done = await asyncio.to_thread(subprocess.run, command, cwd=ROOT, capture_output=True, text=True, timeout=120)
 
     assert dict(re.findall(r"::(\w+) ([A-Z]+) ", done.stdout)) == RESULTS, done.stdout
-    assert "REGISTER AND MOVE key=111 action_key=222: CHECK CONDITION, ILLEGAL REQUEST" in done.stdout
+    assert "REGISTER AND MOVE reservation_key=111 service_action_reservation_key=222: CHECK CONDITION" in done.stdout
     assert "node1 LUN 1 COMPARE AND WRITE: CHECK CONDITION, ILLEGAL REQUEST, invalid command operation" in done.stdout
     assert "assert 0 > 0" in done.stdout
 

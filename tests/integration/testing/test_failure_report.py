@@ -196,8 +196,8 @@ def test_command_is_shown_with_its_port_its_fault_and_each_attempt(failures: dic
         "[port 2] host-a LUN 0 UNMAP: CHECK CONDITION, UNIT ATTENTION, capacity data has changed (6/2A/09);"
         " the device retries  LBA 8+16",
         "[port 2] host-a LUN 0 UNMAP: GOOD  LBA 8+16",
-        "[port 2] host-a LUN 0 PERSISTENT RESERVE OUT/PREEMPT pr_type=EXCLUSIVE_ACCESS key=7 action_key=9:"
-        " RESERVATION CONFLICT",
+        "[port 2] host-a LUN 0 PERSISTENT RESERVE OUT/PREEMPT pr_type=EXCLUSIVE_ACCESS reservation_key=7"
+        " service_action_reservation_key=9: RESERVATION CONFLICT",
         "[port 2] host-a LUN 0 INQUIRY page_code=SUPPORTED_PAGES: GOOD",
         "fault 1: set: lose-reply,on=write",
         "[port 2] host-a LUN 0 WRITE(10): CommandTimeout: the command timed out; fault lose-reply,on=write  LBA 0+1",

@@ -29,9 +29,9 @@ from storage_model.protocol.pair_status import PairStatus
 from storage_model.reservations.persistent import ReservationType
 from storage_model.standards.iscsi_codes import LoginStatus
 from storage_model.standards.iscsi_pdu import DataOutPdu, LoginRequestPdu, Pdu, ScsiCommandPdu
-from storage_model.standards.scsi_cdb import PrInAction, PrOutAction
+from storage_model.standards.scsi_cdb import OperationCode, PrInAction, PrOutAction
 from storage_model.standards.scsi_log import TOTAL_UNCORRECTED_ERRORS, LogPage
-from storage_model.standards.scsi_mode import ModeField, ModePage
+from storage_model.standards.scsi_mode import ALL_PAGES, ModeField, ModePage
 from storage_model.standards.scsi_pages import Association, Designator, DesignatorType, VpdPage
 from storage_model.standards.scsi_persistent_reservation import Capabilities, FullStatus
 from storage_model.standards.scsi_sense import Sense, SenseKey
@@ -47,6 +47,7 @@ from target.testing.site import Site
 from target.testing.sites import ActiveActivePair, ArrayPair
 
 __all__ = [
+    "ALL_PAGES",
     "TOTAL_UNCORRECTED_ERRORS",
     "AccessState",
     "ActiveActivePair",
@@ -79,6 +80,7 @@ __all__ = [
     "MalformedReply",
     "ModeField",
     "ModePage",
+    "OperationCode",
     "PairControlInCommand",
     "PairControlOutCommand",
     "PairOption",

@@ -117,3 +117,8 @@ def test_lba_status_is_where_sg_get_lba_status_reads_it() -> None:
 
 def test_luns_are_where_sg_luns_reads_them() -> None:
     assert pages.report_luns([5, 291]) == bytes.fromhex("00000010 00000000 0005000000000000 4123000000000000")
+
+
+def test_unmap_parameter_list_is_what_sg_unmap_sends() -> None:
+    sent = bytes.fromhex("0016 0010 00000000  0000000102030405 00000607 00000000")
+    assert pages.unmap_parameter_list([(0x0102030405, 0x607)]) == sent
