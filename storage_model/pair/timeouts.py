@@ -205,7 +205,8 @@ unavailable (2/04/0C), so that multipath software tries the peer, which may have
 RECONNECT_GRACE_SECONDS: Final = 20.0
 """Time after a link loss during which writes that the fence level blocks fail with NOT READY, ALUA transition
 (2/04/0A), which Linux retries. After that they fail with DATA PROTECT, write protected (7/27/00). A restarted
-primary that waits for its peer reports ALUA transition for the same time, and then NOT READY, unavailable (2/04/0C)."""
+primary that waits for its peer reports ALUA transition for the same time, and then NOT READY, unavailable (2/04/0C).
+After ``pairvol join``, the new site has the same time to start before its absence is logged as a warning."""
 
 assert MAX_IO_HOLD_SECONDS < HOST_COMMAND_TIMEOUT_SECONDS, "a held command must end before its host aborts it"
 assert RECONNECT_GRACE_SECONDS < HOST_COMMAND_TIMEOUT_SECONDS, "the grace period must end while hosts still retry"

@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Collection
 
+from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
 from target.api.health_report import Health, Kind, Level
 from target.events.history import EventHistory
 
@@ -28,27 +29,33 @@ class HealthEvents:
     def __init__(self, history: EventHistory) -> None:
         self._history = history
         self._title = Level.HEALTHY.label
-        self._transient_since: float | None = None
+        self._grace_seconds = 0.0
+        self._grace_began_at = 0.0
 
-    def record(self, health: Health, now: float, *, is_peer_new: bool = False) -> None:
+    def record(self, health: Health, now: float, *, is_peer_new: bool) -> None:
         """Compare ``health`` with the last event. Call this periodically, with a monotonic time.
 
-        ``is_peer_new`` means that the peer has never connected. That alone is no event, because it follows each join.
+        ``is_peer_new`` means that the peer has never connected.
         """
         was_healthy = self._title == Level.HEALTHY.label
-        if was_healthy and is_peer_new and _has_only_risks(health, {Kind.LINK_DOWN}):
+        grace_seconds = _choose_grace_seconds(health, is_peer_new=is_peer_new) if was_healthy else 0.0
+        if grace_seconds != self._grace_seconds:
+            self._grace_seconds = grace_seconds
+            self._grace_began_at = now
+        if now < self._grace_began_at + grace_seconds:
             return
-
-        if was_healthy and _has_only_risks(health, _TRANSIENT_KINDS):
-            self._transient_since = self._transient_since or now
-            if now - self._transient_since < TRANSIENT_SECONDS:
-                return
-        self._transient_since = None
 
         if health.title != self._title:
             text = f"health: {self._title} -> {health.format_headline()}"
             self._history.record(_LOG_LEVELS[health.level], "health", health.level, text)
             self._title = health.title
+
+
+def _choose_grace_seconds(health: Health, *, is_peer_new: bool) -> float:
+    """Return how long ``health`` must last to become an event. That is 0 unless a normal command can explain it."""
+    if is_peer_new and _has_only_risks(health, {Kind.LINK_DOWN}):  # the new site starts after its join
+        return RECONNECT_GRACE_SECONDS
+    return TRANSIENT_SECONDS if _has_only_risks(health, _TRANSIENT_KINDS) else 0.0
 
 
 def _has_only_risks(health: Health, kinds: Collection[Kind]) -> bool:

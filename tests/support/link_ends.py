@@ -28,7 +28,9 @@ class End:
 
     def __init__(self, serial: str, tls: LinkTls | None = None) -> None:
         hello = Hello(serial, ENDS[serial == ENDS[0]], ())
-        self.transport = LinkTransport(hello, lambda hello: None, self.lost, self.received, tls=tls)
+        self.transport = LinkTransport(
+            hello, lambda hello: None, self.lost, self.received, is_peer_new=lambda: False, tls=tls
+        )
         self.handled: list[bytes] = []
         self.released = asyncio.Event()
         self.released.set()

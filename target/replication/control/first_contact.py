@@ -101,7 +101,7 @@ class FirstContact:
             f" configured for a pair reject host I/O until {self._sites.of(self._sites.peer_serial)} is reachable"
         )
 
-    def start(self, *, knows_peer: bool, uses_witness: bool, has_pairs: bool = True) -> None:
+    def start(self, *, knows_peer: bool, uses_witness: bool, has_pairs: bool) -> None:
         """Start the hold. ``knows_peer`` is True if the arrays have ever connected.
 
         Only the peer can end the hold of a new array. That of any other array also ends with :meth:`on_checked`, or

@@ -25,6 +25,7 @@ from storage_model.pair.timeouts import (
     LINK_RECONNECT_BACKOFF_SECONDS,
     LINK_STABLE_SECONDS,
     PEER_REQUEST_STALL_SECONDS,
+    RECONNECT_GRACE_SECONDS,
 )
 from storage_model.process.input_throttle import InputThrottle
 from storage_model.process.tcp import disable_tcp_pacing
@@ -157,11 +158,11 @@ class LinkTransport:
         on_frame: Callable[[Frame], Awaitable[None]],
         get_peer_identity: Callable[[], str | None] = lambda: None,
         *,
+        is_peer_new: Callable[[], bool],
         sites: SiteNames | None = None,
         write_now: Callable[[Frame], bool] = lambda frame: False,
         on_disk_stall: Callable[[int], None] = lambda pair: None,
         is_dispensable: Callable[[int], bool] = lambda pair: False,
-        is_peer_new: Callable[[], bool] = lambda: False,
         get_generation: Callable[[], Generation] = Generation,
         get_pairs: Callable[[], tuple[AdvertisedPair, ...]] = tuple,
         add_history: Callable[[Hello], Hello] = lambda hello: hello,
@@ -466,6 +467,11 @@ class LinkTransport:
             self.down_reason = "not contacted until this site has one of its addresses"
             await self._sockets.has_address.wait()
 
+        # The array of a new site is started only after pairvol join has ended, so its port is closed at first.
+        loop = asyncio.get_running_loop()
+        grace_ends_at = loop.time() + RECONNECT_GRACE_SECONDS
+        is_awaited = False
+
         attempt = 0  # selects the backoff
         short_lived = 0  # consecutive connections that ended early, so that a flapping link backs off too
         failures = 0  # selects the address
@@ -487,8 +493,11 @@ class LinkTransport:
                 self.down_reason = (
                     f"{format_address(peer)} cannot be reached: {describe_network_error(error, self.sites)}"
                 )
-                if not attempt:
-                    self._log_unreachable(error)
+                was_awaited = is_awaited
+                is_closed = isinstance(error, ConnectionRefusedError)
+                is_awaited = is_closed and self._is_peer_new() and loop.time() < grace_ends_at
+                if not attempt or (was_awaited and not is_awaited):
+                    self._log_unreachable(is_awaited=is_awaited)
 
             # Add jitter so that many arrays do not reconnect in lockstep after a network failure.
             pause = LINK_RECONNECT_BACKOFF_SECONDS[min(attempt, len(LINK_RECONNECT_BACKOFF_SECONDS) - 1)]
@@ -498,10 +507,9 @@ class LinkTransport:
             await self._enabled.wait()
             attempt += 1
 
-    def _log_unreachable(self, error: OSError) -> None:
+    def _log_unreachable(self, *, is_awaited: bool) -> None:
         name = self.sites.peer_site or f"peer {self._peer_name}"
-        # The array of a new site is started only after pairvol join has ended, so a closed port is normal there.
-        if isinstance(error, ConnectionRefusedError) and self._is_peer_new():
+        if is_awaited:
             log.info("replication link: waiting for the first start of %s: %s", name, self.down_reason, extra=STEP)
         else:
             log.warning("replication link: %s at %s; retrying", name, self.down_reason)

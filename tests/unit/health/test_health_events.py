@@ -5,6 +5,7 @@ from typing import Any, cast
 
 import pytest
 
+from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
 from target.api.health_report import Finding, Health, Kind, Level
 from target.health.events import TRANSIENT_SECONDS, HealthEvents
 from target.health.headline import add_headline
@@ -28,23 +29,24 @@ def test_volume_command_causes_an_event_only_if_it_is_stuck(samples: list[list[K
     history = SimpleNamespace(record=lambda log_level, category, level, text: recorded.append(level))
     events = HealthEvents(cast(Any, history))
     for now, health in enumerate(reports, 1):
-        events.record(health, now)
+        events.record(health, now, is_peer_new=False)
     assert recorded == levels
 
 
 @pytest.mark.parametrize(
-    ("kinds", "is_peer_new", "levels"),
-    [
-        ([Kind.LINK_DOWN], True, []),
-        ([Kind.LINK_DOWN], False, [Level.AT_RISK]),
-        ([Kind.LINK_DOWN, Kind.DISK_FAILED], True, [Level.AT_RISK]),
-    ],
+    ("kinds", "is_peer_new", "early_events"),
+    [([Kind.LINK_DOWN], True, 0), ([Kind.LINK_DOWN], False, 1), ([Kind.LINK_DOWN, Kind.DISK_FAILED], True, 1)],
 )
-def test_wait_for_a_new_peer_alone_is_no_event(kinds: list[Kind], is_peer_new: bool, levels: list[Level]) -> None:
+def test_wait_for_a_new_peer_alone_is_an_event_only_if_it_lasts(
+    kinds: list[Kind], is_peer_new: bool, early_events: int
+) -> None:
     health = add_headline(Health(findings=tuple(Finding(kind, "paris", "") for kind in kinds)))
     recorded: list[Level] = []
     history = SimpleNamespace(record=lambda log_level, category, level, text: recorded.append(level))
     events = HealthEvents(cast(Any, history))
-    for now in 1, 3600:
-        events.record(health, now, is_peer_new=is_peer_new)
-    assert recorded == levels
+
+    counts = []
+    for seconds in 0, RECONNECT_GRACE_SECONDS - 1, RECONNECT_GRACE_SECONDS, 3600:
+        events.record(health, 100 + seconds, is_peer_new=is_peer_new)
+        counts.append(len(recorded))
+    assert counts == [early_events, early_events, 1, 1]

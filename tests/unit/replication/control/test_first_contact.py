@@ -1,14 +1,18 @@
 """An array with a new state directory holds its pairs' volumes until it knows whether the pairs exist."""
 
 import asyncio
+import logging
 from dataclasses import replace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from storage_model.pair.states import PairVerb, Refusal
-from storage_model.pair.timeouts import FIRST_CONTACT_SECONDS
+from storage_model.pair.timeouts import FIRST_CONTACT_SECONDS, RECONNECT_GRACE_SECONDS
+from storage_model.protocol.hello_frames import Hello
 from storage_model.site_names import SiteNames
 from target.replication.control.first_contact import FirstContact, Hold
+from target.replication.link.transport import LinkTransport
 from target.replication.replica import record_changes
 from target.replication.witness.store import NoWitness
 from target.testing.harness.waiting import wait_until
@@ -34,12 +38,12 @@ async def test_witness_reveals_a_predecessor() -> None:
         FirstContact(witness, SiteNames("30095", "", "30096"), identity, sleep, lambda: None)
         for identity in ("old", "new")
     )
-    first.start(knows_peer=False, uses_witness=True)
+    first.start(knows_peer=False, uses_witness=True, has_pairs=True)
     holds = [first.hold]
     await wait_until(lambda: first.hold is Hold.REQUIRED, what="the end of the start")
     first.on_contact()
     await wait_until(lambda: witness.values, what="the identity at the witness")
-    rebuilt.start(knows_peer=False, uses_witness=True)
+    rebuilt.start(knows_peer=False, uses_witness=True, has_pairs=True)
     await sleep(2 * FIRST_CONTACT_SECONDS)
     holds.append(rebuilt.hold)
     rebuilt.on_contact()
@@ -59,9 +63,28 @@ async def test_missing_peer_is_a_warning_only_if_volumes_are_held(
     assert ("reject host I/O" in caplog.text) == has_pairs
 
 
+@pytest.mark.parametrize(("is_peer_new", "early_warnings"), [(True, 0), (False, 1)])
+async def test_closed_port_gets_one_warning_which_waits_only_for_a_new_peer(
+    is_peer_new: bool, early_warnings: int, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def count_warnings() -> int:
+        return sum(each.levelno == logging.WARNING and "cannot be reached" in each.message for each in caplog.records)
+
+    link = LinkTransport(Hello("30095", "30096", ()), Mock(), AsyncMock(), AsyncMock(), is_peer_new=lambda: is_peer_new)
+    monkeypatch.setattr(link, "_connect", AsyncMock(side_effect=ConnectionRefusedError))
+    await link.start(("127.0.0.1", 0), ("127.0.0.1", 1))
+
+    counts = []
+    for seconds in RECONNECT_GRACE_SECONDS - 1, 3, 600:
+        await asyncio.sleep(seconds)
+        counts.append(count_warnings())
+    await link.stop()
+    assert counts == [early_warnings, 1, 1]
+
+
 async def test_only_the_peer_ends_the_hold_of_a_new_array() -> None:
     contact = FirstContact(NoWitness(), SiteNames("30095", "", "30096"), "new", sleep, lambda: None)
-    contact.start(knows_peer=False, uses_witness=False)
+    contact.start(knows_peer=False, uses_witness=False, has_pairs=True)
     await wait_until(lambda: contact.hold is not Hold.STARTING, what="the end of the start")
     assert "reject host I/O until array 30096 is reachable" in contact.problem
     contact.on_contact()
@@ -77,7 +100,7 @@ async def test_hold_of_a_fenced_primary_outlasts_the_contact_but_not_the_timeout
         await resumed.wait()
 
     contact = FirstContact(NoWitness(), SiteNames("30095", "", "30096"), "old", sleep, lambda: None)
-    contact.start(knows_peer=True, uses_witness=False)
+    contact.start(knows_peer=True, uses_witness=False, has_pairs=True)
     contact.extend(wait)
     contact.on_checked()
     contact.on_contact()

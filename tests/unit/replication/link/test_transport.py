@@ -252,7 +252,7 @@ class End:
     """A link transport with handlers that the test can block."""
 
     def __init__(self, hello: Hello) -> None:
-        self.transport = LinkTransport(hello, self.opened, self.lost, self.received)
+        self.transport = LinkTransport(hello, self.opened, self.lost, self.received, is_peer_new=lambda: False)
         self.up = asyncio.Event()
         self.down = asyncio.Event()
         self.let = asyncio.Event()
@@ -512,8 +512,8 @@ def test_the_lower_serial_number_dials() -> None:
     async def nothing(_: object) -> None:
         return
 
-    assert LinkTransport(HELLO_A, lambda hello: None, nothing, nothing).is_dialer
-    assert not LinkTransport(HELLO_B, lambda hello: None, nothing, nothing).is_dialer
+    assert LinkTransport(HELLO_A, lambda hello: None, nothing, nothing, is_peer_new=lambda: False).is_dialer
+    assert not LinkTransport(HELLO_B, lambda hello: None, nothing, nothing, is_peer_new=lambda: False).is_dialer
 
 
 async def test_connection_that_is_accepted_just_before_the_close_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
