@@ -4,7 +4,9 @@ The view omits steps, and merges the reports of one change from both sites and f
 marks of the logging calls (``storage_model.event_marks``), and so shows an event without marks in full.
 """
 
-from collections.abc import Iterator, Sequence
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import replace
 
 from storage_model.errors import list_names
@@ -56,32 +58,48 @@ def _omit_steps(events: Sequence[Event]) -> Iterator[Event]:
 
 
 def _group(events: Sequence[Event]) -> list[list[Event]]:
-    """Return the reports that belong to each line of the view."""
-    lines: list[list[Event]] = []
-    latest_lines: dict[tuple[str, str], int] = {}  # the index of the latest line of each site and object
+    """Return the reports that belong to each line of the view.
+
+    A line says that each of its sites has reported each of its objects. The objects are therefore joined first, site
+    by site, and the sites are then joined only if they have the same objects.
+    """
+    lines = [[event] for event in _omit_steps(events)]
+    lines = _join(lines, lambda reports: reports[0].site)
+    return _join(lines, lambda reports: frozenset(event.object_name for event in reports))
+
+
+def _join(lines: Sequence[list[Event]], get_scope: Callable[[list[Event]], Hashable]) -> list[list[Event]]:
+    """Join the lines that have the same change and the same scope, and that begin within ``MERGE_SECONDS``."""
+    joined: list[list[Event]] = []
+    indexes: defaultdict[Hashable, list[int]] = defaultdict(list)  # those of the lines of each change and scope
+    latest: dict[tuple[str, str], int] = {}  # the index of the latest line of each site and object
     first_recent = 0  # the index of the first line that is recent enough for a merge
 
-    for event in _omit_steps(events):
-        while first_recent < len(lines) and event.time - lines[first_recent][0].time > MERGE_SECONDS:
+    for reports in lines:
+        while first_recent < len(joined) and reports[0].time - joined[first_recent][0].time > MERGE_SECONDS:
             first_recent += 1
 
-        # An event joins no line up to the previous one of its site and object. Their changes thus stay in order, and
+        # A report joins no line up to the previous one of its site and object. Their changes thus stay in order, and
         # a change that happens twice has two lines.
-        source = event.site, event.object_name
-        candidates = range(max(first_recent, latest_lines.get(source, -1) + 1), len(lines))
-        index = next((each for each in candidates if _is_same_change(lines[each][0], event)), len(lines))
-        if index == len(lines):
-            lines.append([])
-        lines[index].append(event)
-        latest_lines[source] = index
+        sources = [(event.site, event.object_name) for event in reports]
+        first_allowed = max(first_recent, *(latest.get(source, -1) + 1 for source in sources))
 
-    return lines
+        candidates = indexes[_identify_change(reports[0]), get_scope(reports)]
+        position = bisect_left(candidates, first_allowed)
+        if position == len(candidates):
+            candidates.append(len(joined))
+            joined.append([])
+        joined[candidates[position]] += reports
+        latest |= dict.fromkeys(sources, candidates[position])
+
+    return joined
 
 
-def _is_same_change(first: Event, second: Event) -> bool:
-    """Compare the brief texts. Equal full texts prove nothing, because "this array" differs between the sites."""
-    has_same_brief = bool(first.brief) and first.brief == second.brief
-    return has_same_brief and (first.level, first.object_type) == (second.level, second.object_type)
+def _identify_change(event: Event) -> Hashable:
+    """Return a key that is equal for the reports of one change."""
+    if not event.brief:  # equal full texts prove nothing, because "this array" differs between the sites
+        return event.id
+    return event.brief, event.level, event.object_type
 
 
 def _merge(reports: Sequence[Event]) -> Event:

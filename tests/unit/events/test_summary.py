@@ -1,12 +1,15 @@
 """The short view of events: omitted steps, merged reports, and their live form for ``--follow``."""
 
+import timeit
 from collections.abc import Sequence
 from dataclasses import replace
+from time import thread_time
 from typing import Any
 
 import pytest
 
 from target.api.commands.events import Event
+from target.events.history import select_events
 from target.events.summary import MERGE_SECONDS, LiveSummary, summarize
 
 
@@ -40,6 +43,28 @@ def test_reports_of_both_sites_and_all_pairs_are_one_line_with_the_first_time() 
     events = [change(5, "b", "up", "log"), change(5.1, "b", "up"), change(6, "a", "up", "log"), change(6.1, "a", "up")]
     (line,) = summarize(events)
     assert (line.time, line.site, line.text) == (5, "a, b", "pair db, log: up")
+
+
+def test_sites_are_merged_only_if_they_report_the_same_objects() -> None:
+    events = [change(0, "a", "down"), change(0.1, "b", "down", "log"), change(0.2, "b", "down")]
+    assert show(summarize(events[:2])) == ["[a] pair db: down", "[b] pair log: down"]
+    assert show(summarize(events)) == ["[a] pair db: down", "[b] pair db, log: down"]
+
+
+def test_name_finds_a_pair_that_the_merged_line_only_counts() -> None:
+    names = [f"v{number}" for number in range(12)]
+    events = [change(0, "a", "takeover", name) for name in names]
+    assert show(summarize(events)) == ["[a] pair v0, v1, v10 and 9 more: takeover"]
+    for name in names:
+        assert show(summarize(select_events(events, names=[name]))) == [f"[a] pair {name}: takeover"]
+
+
+def test_time_grows_in_proportion_to_a_burst_of_events() -> None:
+    def measure(count: int) -> float:
+        events = [change(number / count, "a", f"grown to {number}", f"v{number}") for number in range(count)]
+        return min(timeit.repeat(lambda: summarize(events), timer=thread_time, number=1, repeat=3))
+
+    assert measure(4000) < 64 * measure(250)  # 16 times as long; a quadratic search takes 200 times as long
 
 
 def test_warning_is_not_merged_into_a_line_of_another_level() -> None:
