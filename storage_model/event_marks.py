@@ -15,6 +15,7 @@ class EventMarks(TypedDict, total=False):
     object_type: str
     object_name: str
     brief: str
+    is_local: bool
 
 
 STEP = EventMarks(is_step=True)

@@ -5,7 +5,7 @@ from typing import NamedTuple
 from storage_model.nexus import shorten_name
 from storage_model.pair.record import Owner, PairEpoch, PairRecord, is_handover
 from storage_model.pair.replica_state import DataState, PairIdentity, compute_replica_state
-from storage_model.pair.states import PairState
+from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.tiebreak import is_p_vol_arbiter
 from storage_model.site_names import SiteNames
 
@@ -22,9 +22,11 @@ class ChangeText(NamedTuple):
 
     full: str
     brief: str
-    """The state, a new owner and the cause, which are the same at both arrays."""
+    """The state, a new owner and the cause, which are the same at both arrays unless ``is_local`` is True."""
     is_step: bool
     """True if only the number of the epoch has changed."""
+    is_local: bool
+    """True if ``brief`` describes this array's replica: a fault, the state of its data, or the loss of its role."""
 
 
 def describe_change(
@@ -49,8 +51,24 @@ def describe_change(
     headlines = [changes[""]] if "" in changes else []
     if "owner" in changes and after.committed.owner is not None:
         headlines.append(describe_owner_change(before.committed.owner, after.committed.owner, identity.sites))
+
+    # An array learns of its peer's takeover only when it returns. The peer's words would read as a second takeover.
+    is_superseded = _is_takeover(before.committed, after.committed) and after.committed.p_serial != identity.serial
+    if is_superseded and new["role"] == PairRole.S_VOL.label:
+        headlines.append(f"this array {'became' if 'role' in changes else 'remains'} the secondary")
+        if new["data"] == DataState.STALE.name:
+            headlines.append("its replica is stale")
+
+    # Within an epoch, the arrays share only the end of a copy.
+    is_copy_end = before.state is PairState.COPY and after.state is PairState.PAIR
+    is_local = is_superseded or (before.committed == after.committed and not is_copy_end)
+
     brief = f"{', '.join(headlines)}: {cause}" if headlines else cause
-    return ChangeText(full, brief, is_step)
+    return ChangeText(full, brief, is_step, is_local)
+
+
+def _is_takeover(old: PairEpoch, new: PairEpoch) -> bool:
+    return bool(new.superseded) and new.superseded != old.superseded
 
 
 def describe_owner_change(old: Owner | None, new: Owner | None, sites: SiteNames) -> str:
@@ -110,7 +128,7 @@ def _epoch_cause(before: PairRecord, new: PairEpoch, sites: SiteNames) -> str:
         return "the pair was deleted"
     if new.empty_at and not old.empty_at:
         return f"{sites.of(new.empty_at)} was replaced; its replica is empty until a resync"
-    if new.superseded and new.superseded != old.superseded:
+    if _is_takeover(old, new):
         is_automatic = new.arbiter and not new.is_forced
         return f"{'automatic' if is_automatic else 'forced'} takeover by {sites.of(new.p_serial)}"
     if old.state is PairState.SMPL:

@@ -99,7 +99,7 @@ def _identify_change(event: Event) -> Hashable:
     """Return a key that is equal for the reports of one change."""
     if not event.brief:  # equal full texts prove nothing, because "this array" differs between the sites
         return event.id
-    return event.brief, event.level, event.object_type
+    return event.brief, event.level, event.object_type, event.site if event.is_local else ""
 
 
 def _merge(reports: Sequence[Event]) -> Event:

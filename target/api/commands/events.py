@@ -39,6 +39,8 @@ class Event(Message, frozen=True):
     """The object, such as a pair, of a change that several objects can share. ``brief`` then does not name it."""
     brief: str = ""
     """The text for the short view, which merges the reports that have the same one. Without it, ``text`` is shown."""
+    is_local: bool = False
+    """True if ``brief`` is about ``site`` alone, as in "the local disk", and is not merged with the other site's."""
 
     def as_json(self) -> dict[str, Any]:
         return asdict(self)  # faster than the general conversion, because a command can return thousands of events

@@ -300,7 +300,13 @@ class Replica:
 
         if change := describe_change(before, record, self.identity, fault):
             name = self.identity.name
-            marks = EventMarks(object_type="pair", object_name=name, brief=change.brief, is_step=change.is_step)
+            marks = EventMarks(
+                object_type="pair",
+                object_name=name,
+                brief=change.brief,
+                is_step=change.is_step,
+                is_local=change.is_local,
+            )
             log.log(logging.WARNING if fault else logging.INFO, "pair %s: %s", name, change.full, extra=marks)
 
         if (before.committed, before.state) != (record.committed, record.state):

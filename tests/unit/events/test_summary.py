@@ -51,6 +51,12 @@ def test_sites_are_merged_only_if_they_report_the_same_objects() -> None:
     assert show(summarize(events)) == ["[a] pair db: down", "[b] pair db, log: down"]
 
 
+def test_local_change_is_merged_across_pairs_but_not_across_sites() -> None:
+    events = [change(0, site, "the local disk failed", pair) for site in "ab" for pair in ("db", "log")]
+    lines = summarize([replace(each, is_local=True) for each in events])
+    assert show(lines) == [f"[{site}] pair db, log: the local disk failed" for site in "ab"]
+
+
 def test_name_finds_a_pair_that_the_merged_line_only_counts() -> None:
     names = [f"v{number}" for number in range(12)]
     events = [change(0, "a", "takeover", name) for name in names]

@@ -6,6 +6,7 @@ import re
 import pytest
 
 from storage_model.pair.states import PairState, PairVerb
+from target.events.history import make_event
 from tests.support.two_sites.hosts import reserve, write
 from tests.support.two_sites.pairs import Pair, active_active_pair
 
@@ -61,3 +62,27 @@ async def test_failover_is_logged_as_automatic_takeover(caplog: pytest.LogCaptur
     expected = "in sync -> suspended, role secondary -> primary, arbiter witness -> none, epoch 2 -> 3:"
     expected += " automatic takeover by array"
     assert f"{expected} {serial}" in logged_changes(caplog)
+
+
+async def test_returning_array_reports_its_new_role_and_not_a_second_takeover(caplog: pytest.LogCaptureFixture) -> None:
+    async with active_active_pair() as pair:
+        await pair.a.crash()
+        assert await write(pair.b, 1, "after")
+        await pair.a.start()
+        await pair.connect()
+        await pair.until_failover_ready()
+        cause = f"automatic takeover by array {pair.b.identity.serial}"
+    events = [make_event(record, "") for record in caplog.records]
+    assert [(each.brief, each.is_local) for each in events if cause in each.text] == [
+        (f"in sync -> suspended: {cause}", False),
+        (f"in sync -> suspended, this array became the secondary, its replica is stale: {cause}", True),
+    ]
+
+
+async def test_fault_is_marked_as_local_and_the_end_of_a_copy_is_not(caplog: pytest.LogCaptureFixture) -> None:
+    async with Pair(quorum=False) as pair:
+        await pair.mirror()
+        await pair.a.replica.group.suspend(pair.a.replica, "the local disk failed")
+    is_local = {each.brief: each.is_local for each in (make_event(record, "") for record in caplog.records)}
+    assert is_local["in sync -> suspended: the local disk failed; mirroring is suspended"]
+    assert not is_local["copying -> in sync: the copy is complete"]
