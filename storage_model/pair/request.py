@@ -65,6 +65,15 @@ class PairRequest(Stored, frozen=True):
     should_arm: bool = False
     """True for the CREATE of a quorum disk that arms itself, and for the SPLIT that arms it but keeps it in PAIR."""
 
+    @property
+    def is_automatic(self) -> bool:
+        """True for the kinds of request that an array makes by itself, without a host's or an operator's command."""
+        if self.verb is PairVerb.RECOVER:
+            return not self.is_repair
+        if self.verb is PairVerb.SPLIT:
+            return self.should_arm
+        return self.verb in (PairVerb.SELECT_ARBITER, PairVerb.HAND_OVER, PairVerb.GROW, PairVerb.CONFIGURE)
+
     def describe(self, sites: SiteNames) -> str:
         """Return the name of the request for the log. A shim's claim is named for the host's command."""
         if self.claim is not None and self.verb not in (PairVerb.RELEASE, PairVerb.TAKEOVER):

@@ -282,7 +282,6 @@ class ManagementService:
         marks = EventMarks(job=context.job.id)
         if name not in commands:
             label = f"step {label} of a command"
-            marks = STEP  # the peer logs the outcome of the command
 
         try:
             result = await command.execute(context, arguments)
@@ -303,6 +302,9 @@ class ManagementService:
             log.debug("%s", label, exc_info=error)
             raise failure from None
 
+        # The peer logs the command of a step. A failure is never marked as a step, because the peer may be lost.
+        if name not in commands:
+            marks = STEP
         log.log(level, "%s by %s: completed", label, context.origin, extra=marks | {"subject": get_subject(arguments)})
         return result
 

@@ -1,7 +1,9 @@
 """The calls that the management service accepts from the peer, with a stand-in for the array."""
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from unittest.mock import AsyncMock, MagicMock, Mock
 
@@ -14,6 +16,8 @@ from target.api.commands.credentials import CREDENTIAL_LIST, Credential, Credent
 from target.api.plan import Plan
 from target.assembly.command_table import COMMANDS, PEER_STEPS
 from target.assembly.running_array import create_management
+from target.events.history import make_event
+from target.events.summary import summarize
 from target.management.execution import jobs
 from target.management.execution.context import LOCK, STEP, UNLOCK, PeerSession, Step
 from target.management.execution.jobs import Job
@@ -68,6 +72,19 @@ async def test_error_of_a_step_arrives_with_its_site_problem_and_fix(
     with pytest.raises(UserError) as raised:
         await bench.peer.call(STEP, {"step": "read", "arguments": {}})
     assert (raised.value.problem, raised.value.fix) == ("at paris: db is busy; very busy", "wait")
+
+
+@pytest.mark.parametrize(("outcome", "is_shown"), [(1, False), (UserError("db is busy", fix="wait"), True)])
+async def test_step_is_in_the_short_view_of_events_only_if_it_fails(
+    bench: Bench, outcome: object, is_shown: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO)
+    handler = AsyncMock(side_effect=[outcome])
+    monkeypatch.setitem(PEER_STEPS, "write", Step("write", Request, int, handler, False, needs_lock=False))
+    with suppress(UserError):
+        await bench.peer.call(STEP, {"step": "write", "arguments": {}})
+    (event,) = (make_event(record, "paris") for record in caplog.records if "step write" in record.message)
+    assert bool(summarize([event])) == is_shown
 
 
 async def test_untrusted_link_carries_only_read_only_steps(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:

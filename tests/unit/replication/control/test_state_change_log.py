@@ -5,10 +5,12 @@ import re
 
 import pytest
 
+from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairState, PairVerb
 from target.events.history import make_event
+from target.events.summary import summarize
 from tests.support.two_sites.hosts import reserve, write
-from tests.support.two_sites.pairs import Pair, active_active_pair
+from tests.support.two_sites.pairs import Pair, active_active_pair, refusal
 
 
 @pytest.fixture(autouse=True)
@@ -86,3 +88,14 @@ async def test_fault_is_marked_as_local_and_the_end_of_a_copy_is_not(caplog: pyt
     is_local = {each.brief: each.is_local for each in (make_event(record, "") for record in caplog.records)}
     assert is_local["in sync -> suspended: the local disk failed; mirroring is suspended"]
     assert not is_local["copying -> in sync: the copy is complete"]
+
+
+@pytest.mark.parametrize(("verb", "is_shown"), [(PairVerb.HAND_OVER, True), (PairVerb.SPLIT, False)])
+async def test_refusal_is_in_the_short_view_unless_a_command_reports_it(
+    verb: PairVerb, is_shown: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with active_active_pair() as pair:
+        request = PairRequest(verb, pair.a.identity.serial, group=True)
+        assert await refusal(pair.a.control.request(request, precondition=lambda: False))
+    (event,) = (make_event(record, "") for record in caplog.records if " refused: " in record.message)
+    assert bool(summarize([event])) == is_shown
