@@ -312,8 +312,9 @@ def make_event(record: logging.LogRecord, site: str) -> Event:
 
 
 def get_current_site() -> str:
-    """Return the site name of the history to which a line that is logged here and now belongs, or ""."""
-    history = _handler.find_current()
+    """Return the site name of the array whose event loop or context the caller runs in, or ""."""
+    # A thread without a loop may be a test's, which does not belong to the only array that the test has left running.
+    history = _current.get() if _find_running_loop() is None else _handler.find_current()
     return "" if history is None else history.site
 
 

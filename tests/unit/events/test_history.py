@@ -112,6 +112,15 @@ async def test_event_loop_selects_the_history_of_a_line_without_a_context() -> N
         assert texts(berlin.local.events) == ["array starting"]
 
 
+async def test_thread_without_a_context_has_no_site_but_is_recorded_for_the_only_array() -> None:
+    async with opened(None) as history:
+        assert await asyncio.to_thread(get_current_site) == "berlin"
+        assert await asyncio.to_thread(Context().run, get_current_site) == ""
+
+        await asyncio.to_thread(Context().run, log.info, "in a worker thread")
+        assert texts(history.local.events) == ["array starting", "in a worker thread"]
+
+
 async def test_marks_are_stored_and_made_printable(tmp_path: Path) -> None:
     async with opened(tmp_path) as history:
         log.info("pair db: up", extra=EventMarks(is_step=True, object_name="db", brief="a\nb"))
