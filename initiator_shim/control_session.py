@@ -13,7 +13,6 @@ from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession, RetryingSession
 from storage_model.errors import PairvolError
 from storage_model.event_marks import EventMarks
-from storage_model.nexus import shorten_name
 from storage_model.options.address import Address
 from storage_model.volume import Buffer
 
@@ -116,7 +115,7 @@ class ControlSession:
 
     def _mark(self, brief: str) -> EventMarks:
         """Return the marks with which the short view of events has one line for all shims of an array."""
-        return EventMarks(object_type="control session of", object_name=shorten_name(self._initiator_name), brief=brief)
+        return EventMarks(object_name=self._initiator_name, brief=brief)
 
     async def _keep_open(self) -> None:
         """Log in again whenever the session ends, with backoff, until cancelled."""
@@ -128,12 +127,13 @@ class ControlSession:
                 self._session = None
                 self._ready.clear()
                 text = "control session with %s at %s lost: %s; reconnecting"
-                _log.warning(text, self.target_name, self.array, error, extra=self._mark(f"lost: {error}"))
+                _log.warning(text, self.target_name, self.array, error, extra=self._mark(f"lost the array: {error}"))
 
             try:
                 await self._open()
                 failures = 0
-                _log.info("control session with %s at %s open", self.target_name, self.array, extra=self._mark("open"))
+                text = "control session with %s at %s open"
+                _log.info(text, self.target_name, self.array, extra=self._mark("reconnected to the array"))
             except PairvolError as error:
                 if not failures:  # one warning per outage
                     text = "control session with %s at %s: %s; retrying"

@@ -19,7 +19,7 @@ from initiator_shim.relay.relay import Event, LoginStarted, Relay
 from initiator_shim.relay.splice import SplicePipe
 from storage_model.errors import RemoteProtocolError
 from storage_model.event_marks import STEP, EventMarks
-from storage_model.nexus import normalise_name
+from storage_model.nexus import normalise_name, shorten_name
 from storage_model.options.address import Address, is_loopback
 from storage_model.process.input_throttle import InputThrottle, lift_throttle
 from storage_model.process.tcp import connect_loopback
@@ -295,7 +295,7 @@ class RelayedConnection:
     def on_side_lost(self, side: str, error: Exception | None) -> None:
         """Close both connections after ``side`` has disconnected, and log why. After a logout this is no error."""
         if self.relay.is_logged_out:
-            self._close("logged out", is_step=True)
+            self._close("logged out", STEP)
             return
 
         if self.relay.login_status >> 8 == LoginStatus.TARGET_MOVED_TEMPORARILY >> 8:
@@ -306,7 +306,13 @@ class RelayedConnection:
             reason = str(error)
         else:
             reason = "during login" if self.relay.in_login else "without a logout"
-        self._close(f"connection closed by the {side}: {reason}")
+
+        marks = EventMarks()
+        if side == self._array_side.name and not (self.relay.in_login or self.relay.login_status):
+            host = shorten_name(self.relay.initiator_name)
+            brief = f"disconnected: {error or 'the array closed the connection'}"
+            marks = EventMarks(object_type="host", object_name=host, brief=brief)
+        self._close(f"connection closed by the {side}: {reason}", marks)
 
     def _explain_rejection(self) -> str:
         if self._served_host and normalise_name(self.relay.initiator_name[:_MAX_NAME_LENGTH]) != self._served_host:
@@ -324,13 +330,13 @@ class RelayedConnection:
             if side.transport is not None:
                 side.transport.abort()
 
-    def _close(self, message: str, *, is_step: bool = False) -> None:
+    def _close(self, message: str, marks: EventMarks | None = None) -> None:
         """Close both connections and log the message. The array then drops the I_T nexus and its RESERVE."""
         if self.relay.is_closed:
             return
 
         if self._owner.may_log(self):
-            _log.info("%s: %s", self._host_label, message, extra=EventMarks(is_step=is_step))
+            _log.info("%s: %s", self._host_label, message, extra=marks)
 
         self.relay.connection_lost()
         if self._login_timer is not None:

@@ -36,7 +36,10 @@ class Event(Message, frozen=True):
     """An opaque key that is equal for the start and the end of a command."""
     object_type: str = ""
     object_name: str = ""
-    """The object, such as a pair, of a change that several objects can share. ``brief`` then does not name it."""
+    """The object, such as a pair, of a change that several objects can share. ``brief`` then does not name it.
+
+    Without a type, the short view does not name the object either.
+    """
     brief: str = ""
     """The text for the short view, which merges the reports that have the same one. Without it, ``text`` is shown."""
     is_local: bool = False
