@@ -1,6 +1,7 @@
 """The options that configure an array: for ``pairvol serve``, ``run``, ``config check`` and the fixtures. [IO]"""
 
 import argparse
+from functools import cache
 
 from target.command_line.parser import OneLineParser
 from target.configuration.config import DEFAULT_PORTAL
@@ -108,6 +109,11 @@ def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
 
 def parse_array_arguments(arguments: list[str]) -> argparse.Namespace:
     """Parse the options of ``pairvol serve``. Raises UserError."""
+    return _build_parser().parse(arguments)
+
+
+@cache  # building it is a tenth of the start of a fixture's array
+def _build_parser() -> OneLineParser:
     parser = OneLineParser("serve", {})
     add_array_arguments(parser)
-    return parser.parse(arguments)
+    return parser
