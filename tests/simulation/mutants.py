@@ -569,7 +569,7 @@ MUTANTS = {
         caught_by=DirectedTest(
             "tests/unit/replication/replica/test_owner_nexus.py",
             "test_second_login_with_same_name_is_not_owner_while_owner_is_logged_in",
-            "assert await new.run(WRITE) is CONFLICT",
+            "assert await new.run(write_cdb(0)) is CONFLICT",
         ),
     ),
     **ACTIVE_ACTIVE_MUTANTS,
