@@ -55,7 +55,8 @@ def describe_change(
     # An array learns of its peer's takeover only when it returns. The peer's words would read as a second takeover.
     is_superseded = _is_takeover(before.committed, after.committed) and after.committed.p_serial != identity.serial
     if is_superseded and new["role"] == PairRole.S_VOL.label:
-        headlines.append(f"this array {'became' if 'role' in changes else 'remains'} the secondary")
+        site = identity.sites.of(identity.serial)
+        headlines.append(f"{site} {'became' if 'role' in changes else 'remains'} the secondary")
         if new["data"] == DataState.STALE.name:
             headlines.append("its replica is stale")
 

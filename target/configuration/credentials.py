@@ -188,7 +188,7 @@ def load_witness(config: WitnessConfig, peer_host: str) -> WitnessClient:
         # Accept a local witness in a single-machine test setup, and on a loopback address, which may be a tunnel.
         if is_this_machine(peer_host):
             log.info(
-                "witness: its addresses and the peer's are local; unless they are tunnels, this is only for tests",
+                "witness: it and both sites have local addresses; unless they are tunnels, use it only for tests",
                 extra=STEP,
             )
         elif any(host == "localhost" or is_loopback(host) for host in hosts):

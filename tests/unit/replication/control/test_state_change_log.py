@@ -74,10 +74,11 @@ async def test_returning_array_reports_its_new_role_and_not_a_second_takeover(ca
         await pair.connect()
         await pair.until_failover_ready()
         cause = f"automatic takeover by array {pair.b.identity.serial}"
+        result = f"array {pair.a.identity.serial} became the secondary, its replica is stale"
     events = [make_event(record, "") for record in caplog.records]
     assert [(each.brief, each.is_local) for each in events if cause in each.text] == [
         (f"in sync -> suspended: {cause}", False),
-        (f"in sync -> suspended, this array became the secondary, its replica is stale: {cause}", True),
+        (f"in sync -> suspended, {result}: {cause}", True),
     ]
 
 
