@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mappi
 from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict, replace
 
-from storage_model.errors import UserError, list_names
+from storage_model.errors import UserError
 from storage_model.formats import Message, Request
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.record import PairRefused
@@ -242,12 +242,16 @@ def _list_host_steps(array: Array, volumes: Iterable[str]) -> tuple[str, ...]:
 
 
 def _list_torn_groups(groups: Groups, restored: Collection[str]) -> Iterator[Loss]:
-    """Yield a loss for each group of which only some volumes return to an earlier state."""
+    """Yield a loss for each volume that keeps its data, while others of its group return to an earlier state."""
     for group in groups.by_name.values():
         others = [name for name in group.volumes if name not in restored]
-        if 0 < len(others) < len(group.members):
-            text = f"group {group.name} is no longer consistent, because the data of {list_names(others)} stays newer"
-            yield Loss(LossKind.DATA, group.name, text)
+        if len(others) == len(group.members):
+            continue
+
+        # The object is not the group alone, because every restore of the group has that confirmation.
+        for name in others:
+            text = f"group {group.name} is no longer consistent, because the data of {name} stays newer"
+            yield Loss(LossKind.DATA, f"{group.name}/{name}", text)
 
 
 def count_growth(volume: ServedVolume, size: RestoreSize) -> int:

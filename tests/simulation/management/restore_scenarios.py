@@ -115,6 +115,20 @@ async def one_volume_of_a_group_is_restored_alone(world: World) -> None:
 
 
 @scenario
+async def volume_that_joined_the_group_later_needs_its_own_confirmation(world: World) -> None:
+    await back_up(world, "db")
+    await world.must("snapshot create db nightly")
+    await world.must("volume add wal 1M --active-active --group db")
+
+    for restore in ("snapshot restore db nightly", "backup restore db latest"):
+        usual = f"{restore} --accept data:db --accept host_disk:db"
+        refusal = await world.pairvol(usual)
+        assert refusal.status and "the data of wal stays newer" in refusal.error, refusal
+        await world.must(f"{usual} --accept data:db/wal")
+    assert await has_data(world, "db", GOOD_DATA)
+
+
+@scenario
 async def restore_needs_no_space_and_gives_up_only_scheduled_snapshots(world: World) -> None:
     await back_up(world, "solo")
     await world.must("snapshot schedule solo --every 52w --keep 1")
