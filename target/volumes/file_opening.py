@@ -2,6 +2,7 @@
 
 import errno
 import fcntl
+import logging
 import os
 import shutil
 import stat
@@ -10,11 +11,14 @@ from pathlib import Path
 
 from storage_model.errors import UserError, fix_for_file
 from storage_model.shell import format_command
+from target.volumes.allocation import allocate_missing
 from target.volumes.block_device import check_device, device_volume_id, is_block_device, is_missing_device
 from target.volumes.file_system import is_open_for_writing, sync_parent_directory
 from target.volumes.image_formats import SIGNATURE_BYTES, identify_container
 from target.volumes.path_errors import explain_open_error, explain_read_only_mode
 from target.volumes.volume_identity import read_volume_id
+
+log = logging.getLogger("pairvol.array")
 
 
 def open_descriptor(path: Path, create: bool, read_only: bool, *, is_exclusive: bool = True) -> int:
@@ -129,19 +133,26 @@ def lock_and_size(
 
 
 def preallocate(descriptor: int, path: Path, size_bytes: int, new: bool) -> None:
-    """Preallocate the whole volume, so that ENOSPC occurs now instead of during a write. Raises UserError."""
+    """Preallocate the whole volume, so that ENOSPC occurs now instead of during a write. Raises UserError.
+
+    A lack of space is only logged unless the file is ``new``, because hosts can still use the data that it has.
+    """
     try:
-        space = os.fstatvfs(descriptor)
-        if new and space.f_blocks and size_bytes > space.f_bavail * space.f_frsize:
-            # The attempt would fill the file system first, so that writes to other volumes would fail meanwhile.
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        os.posix_fallocate(descriptor, 0, size_bytes)
+        allocate_missing(descriptor, 0, size_bytes)
     except OSError as error:
         if new:
             os.ftruncate(descriptor, 0)  # free the space; a non-empty file would be accepted at the next start
-        raise UserError(
-            f"volume file {path}: cannot allocate its {size_bytes} bytes: {error.strerror}", fix=fix_for_file(error)
-        ) from error
+        if new or error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise UserError(
+                f"volume file {path}: cannot allocate its {size_bytes} bytes: {error.strerror}", fix=fix_for_file(error)
+            ) from error
+
+        log.warning(
+            "volume file %s: cannot allocate its holes: %s; the volume is served, but writes to the holes can fail."
+            " Free some space, and restart the array to allocate them",
+            path,
+            error.strerror,
+        )
 
 
 def probe_file(
@@ -186,8 +197,13 @@ def _check_can_create(path: Path) -> None:
         raise explain_open_error(path, error.errno, should_create=True, is_read_only=False) from None
 
 
-def extend_file(descriptor: int, path: Path, size_bytes: int, *, is_thin: bool, read_only: bool) -> None:
-    """Make an open file at least ``size_bytes`` long. Blocks. On UserError, the size is unchanged."""
+def extend_file(
+    descriptor: int, path: Path, old_size_bytes: int, size_bytes: int, *, is_thin: bool, read_only: bool
+) -> None:
+    """Make the file of a volume of ``old_size_bytes`` at least ``size_bytes`` long.
+
+    Blocks. On UserError, the size is unchanged.
+    """
     before = file_size(descriptor)
     if before >= size_bytes and (is_thin or read_only):
         return
@@ -202,19 +218,24 @@ def extend_file(descriptor: int, path: Path, size_bytes: int, *, is_thin: bool, 
             f"block device {path}: cannot grow from {before} to {size_bytes} bytes", fix="extend the device first"
         )
 
-    # A thick file is allocated even if it is long enough, because it may have been extended with a hole.
     try:
         if before < size_bytes:
             os.ftruncate(descriptor, size_bytes)
-        if not is_thin and not is_block_device(path):
-            preallocate(descriptor, path, size_bytes, new=False)
     except OSError as error:
         raise UserError(
             f"volume file {path}: cannot extend it to {size_bytes} bytes: {error.strerror}", fix=fix_for_file(error)
         ) from error
-    except UserError:  # the allocation has failed
+
+    # A thick file is allocated even if it was long enough, because it may have been extended with a hole.
+    try:
+        if not is_thin and not is_block_device(path):
+            allocate_missing(descriptor, old_size_bytes, size_bytes)
+    except OSError as error:
         os.ftruncate(descriptor, before)
-        raise
+        raise UserError(
+            f"volume file {path}: cannot allocate {size_bytes - old_size_bytes} more bytes: {error.strerror}",
+            fix=fix_for_file(error),
+        ) from error
 
 
 def file_size(descriptor: int) -> int:

@@ -360,11 +360,8 @@ class FileVolume:
     async def grow(self, size_bytes: int) -> None:
         """Grow the volume, extending the file if necessary. On UserError, the size is unchanged."""
         assert size_bytes > self._size_bytes and not size_bytes % self._block_length
-        await self._workers.run(
-            partial(
-                extend_file, self._descriptor, self.path, size_bytes, is_thin=self._is_thin, read_only=self.read_only
-            )
-        )
+        extend = partial(extend_file, self._descriptor, self.path, self._size_bytes, size_bytes)
+        await self._workers.run(partial(extend, is_thin=self._is_thin, read_only=self.read_only))
 
         self.unflushed.require_flush()
         with suppress(VolumeError):  # later flushes report lost writes too

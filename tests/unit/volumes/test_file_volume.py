@@ -157,7 +157,7 @@ def test_unusable_path_or_size_gives_a_one_line_error(tmp_path):
 
 
 def test_failed_allocation_is_a_user_error(tmp_path, monkeypatch):
-    """A new file is truncated, so that it uses no space and cannot be served. An existing file keeps its size."""
+    """A new file is truncated, so that it uses no space and cannot be served."""
     path = tmp_path / "v.img"
 
     def fail(descriptor, offset_bytes, length_bytes):
@@ -168,9 +168,17 @@ def test_failed_allocation_is_a_user_error(tmp_path, monkeypatch):
         patch.setattr(os, "posix_fallocate", fail)
         refused(f"cannot allocate its {SIZE} bytes: No space left on device", path, SIZE, create=True, is_thin=False)
         assert os.stat(path).st_size == 0
-        path.write_bytes(b"d" * SIZE)
-        refused("No space left on device", path, is_thin=False)
-        assert os.stat(path).st_size == SIZE
+
+
+def test_existing_file_keeps_its_size_if_its_allocation_has_a_disk_error(tmp_path, monkeypatch):
+    def fail(descriptor, offset_bytes, length_bytes):
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    path = tmp_path / "v.img"
+    FileVolume.open(path, SIZE, create=True).close_now()
+    monkeypatch.setattr(os, "posix_fallocate", fail)
+    refused("Input/output error", path, is_thin=False)
+    assert os.stat(path).st_size == SIZE
 
 
 def test_new_volume_that_exceeds_the_free_space_is_refused_without_filling_the_disk(tmp_path, monkeypatch):
