@@ -57,6 +57,15 @@ class DiskState(StrEnum):
     """The disk has lost acknowledged writes."""
 
 
+class ReadFailure(Message, frozen=True):
+    """Reads of a backing store that keep failing. ``offset_bytes`` is the place of one of them."""
+
+    offset_bytes: int
+    is_whole_disk: bool = False
+    """True if most other parts of the store are unreadable too."""
+    since: float | None = None
+
+
 class VolumeVerb(StrEnum):
     """The ``pairvol volume`` commands that hide a volume until they have finished."""
 
@@ -206,6 +215,7 @@ class VolumeFacts(Message, frozen=True, omit_defaults=True):
     """The hosts that cannot write here. Others appear only if they have a key, or if the peer rejects their writes."""
     unfenced_hosts: tuple[UnfencedHost, ...] = ()
     """For an active/passive quorum disk, the gaps in the fencing of its group that have outlasted a takeover."""
+    read_failure: ReadFailure | None = None
 
     def list_writers(self, *states: WriteState) -> list[str]:
         """Return the hosts whose writes are in one of ``states``."""

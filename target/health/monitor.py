@@ -66,6 +66,7 @@ from target.health.evaluate import PeriodicEvaluation, evaluate_health
 from target.health.events import HealthEvents
 from target.health.fencing import list_unfenced_luns
 from target.health.pace import HealthPace, compute_slowdown
+from target.health.read_watch import ReadWatch
 from target.health.unavailable_addresses import list_unavailable_addresses
 from target.health.write_watch import WriteWatch
 from target.iscsi.access import AccessRule
@@ -266,6 +267,7 @@ class HealthMonitor:
         self._file_systems: tuple[FileSystemFacts, ...] = ()
 
         self._tasks = BackgroundTasks("health")
+        self._reads = ReadWatch(self._tasks)
         self._is_running = False
         self._pace = HealthPace()
         self.sample_count = 0
@@ -376,6 +378,7 @@ class HealthMonitor:
             blocked = {volume.name for volume in self._volumes.values() if _is_blocked(volume)}
             self._history.add_disk_sample(blocked)
             self._writes.sample(self._volumes.units.values(), time.monotonic())
+            self._reads.sample(self._volumes.values())
 
             activity = self._observe_activity()
             if blocked or activity != last_activity:
@@ -397,7 +400,7 @@ class HealthMonitor:
         served = self._volumes
         roles = [unit.gateway.role for unit in served.units.values() if unit.gateway is not None]
         failed = [volume.name for volume in served.values() if _has_lost_writes(volume)]
-        local = served.config, self._events.local.cursor, roles, failed
+        local = served.config, self._events.local.cursor, roles, failed, self._reads.failures.copy()
         if (peer := self._remote.peer) is None:
             return local
         records = [each.replica.record for each in peer.controls.values()]
@@ -550,6 +553,7 @@ class HealthMonitor:
             epoch=stored.epoch if stored else 0,
             is_file_deleted=self._volumes.usage.is_file_deleted(name),
             writes=self._observe_writes(unit, at_peer.get(pair)),
+            read_failure=None if volume is None else self._reads.failures.get(volume),
         )
         return facts if control is None else self._add_pair_facts(facts, unit, control, now)
 

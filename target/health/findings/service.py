@@ -12,7 +12,7 @@ from target.api.commands.hosts import advise_reattach
 from target.api.health_report import DELETED_FILE_FIX, Finding, Kind, Level
 from target.api.plan import Loss, LossKind
 from target.api.schedule_status import ScheduleKind
-from target.api.site_facts import CauseKind, DiskState, Service, VolumeFacts
+from target.api.site_facts import CauseKind, DiskState, ReadFailure, Service, VolumeFacts
 from target.health.findings.volume_view import VolumeView
 from target.management.pair_control.group_advice import find_resync_tear
 
@@ -288,6 +288,9 @@ def check_disks(view: VolumeView) -> Iterator[Finding]:
             text = f"disk failed: {site} has lost writes"
             yield view.report(Kind.DISK_FAILED, text, detail, fix, site=site, since=since)
 
+        if volume.read_failure is not None:
+            yield _report_read_failure(view, site, volume, volume.read_failure)
+
         if volume.is_file_deleted:
             yield _report_deleted_file(view, site)
 
@@ -297,6 +300,26 @@ def check_disks(view: VolumeView) -> Iterator[Finding]:
             detail = "the WWID has changed, and the old disk may still be mounted, so I/O is rejected"
             fixes = tuple(_suggest_reattach(host, volume.name, site) for host in volume.stale_hosts[:MAX_LISTED_NAMES])
             yield view.report(Kind.STALE_LUN_MAPPING, text, detail, *fixes, site=site)
+
+
+def _report_read_failure(view: VolumeView, site: str, volume: VolumeFacts, failure: ReadFailure) -> Finding:
+    if not failure.is_whole_disk:
+        text = f"bad block: {site} cannot read the data at byte {failure.offset_bytes}"
+        detail = 'rewrite it from a host or a backup; see "A block is bad" in the recovery guide'
+        return view.report(Kind.BAD_BLOCK, text, detail, site=site, since=failure.since)
+
+    # Only a pair that is in sync reads the data from the other site instead.
+    is_in_sync = view.is_replicating and view.status is not None and view.status.replication_state is PairState.PAIR
+    level = Level.NO_SERVICE if volume.service is Service.READ_WRITE and not is_in_sync else Level.AT_RISK
+
+    other = view.remote if site == view.site else view.volume
+    is_paired = view.status is not None and view.status.state is not PairState.SMPL
+    has_source = is_paired and other is not None and other.is_current and other.read_failure is None
+    fixes = suggest_replacement(view, site) if has_source else ()
+
+    text = f"disk reads fail at {site}"
+    detail = "check the disk and its file system; the array's log has the error"
+    return view.report(Kind.DISK_UNREADABLE, text, detail, *fixes, site=site, since=failure.since, level=level)
 
 
 def _report_deleted_file(view: VolumeView, site: str) -> Finding:

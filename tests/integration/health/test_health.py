@@ -15,7 +15,7 @@ from scripts.harness.managed_sites import ManagedSite
 from scripts.harness.witness import WitnessProcess
 from target.testing.harness.processes import free_port, running
 from tests.support.array_process import running_array
-from tests.support.cdbs import TEST_UNIT_READY, write_cdb
+from tests.support.cdbs import TEST_UNIT_READY, read_cdb, write_cdb
 from tests.support.cli import cli
 from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.health_waits import wait_for_output
@@ -104,6 +104,25 @@ async def test_full_and_frozen_file_system_is_reported(
             await until_health(array.address[1], 1, "disk I/O is stalled", f"{disk} has only .* free")
         assert (await write).status == 0
         await session.logout()
+
+
+async def test_unreadable_file_is_reported_until_it_recovers_but_an_injected_fault_is_not(tmp_path: Path) -> None:
+    file = tmp_path / "db.img"
+    volumes = "--volume", "1M,name=injected", "--volume", f"1M,name=db,file={file}"
+    async with running_array(tmp_path, "--portal", "127.0.0.1:0", *volumes, "--allow-faults") as array:
+        assert (await cli(array.address[1], "fault", "injected", "fail,on=read"))[0] == 0
+        session = await array.connect()
+        os.truncate(file, 0)
+        for lun in (0, 1):
+            await session.execute(lun, TEST_UNIT_READY)  # a unit attention
+            assert (await session.execute(lun, read_cdb(0, 8), data_in_length=len(PAGE))).status != 0
+        await session.logout()
+
+        await until_health(array.address[1], 2, "disk reads fail at .*; not served: db\n")
+        os.truncate(file, 1 << 20)
+        await until_health(array.address[1], 0, "^HEALTHY")
+    assert f"volume db: reads of most of its disk keep failing: {file} is shorter than the volume" in array.log
+    assert "volume injected: reads" not in array.log
 
 
 async def test_host_gets_the_health_of_only_its_own_volumes(tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ from target.api.site_facts import (
     EndpointFacts,
     FileSystemFacts,
     LinkFacts,
+    ReadFailure,
     Service,
     SiteFacts,
     UnfinishedPoint,
@@ -424,3 +425,12 @@ def test_takeovers_at_both_sites_are_a_split_brain_without_a_resync_command(seen
         "pairvol cci pairsplit -S shop --force --advice ID && pairvol cci paircreate shop --overwrite"
     ]
     assert "has an earlier state" not in "".join(format_health(health))
+
+
+def test_unreadable_disk_of_the_only_current_replica_is_no_service_and_is_not_replaced() -> None:
+    unreadable = with_volume(PARIS, replace(DB, read_failure=ReadFailure(0, is_whole_disk=True)))
+    stale = with_volume(BERLIN, replace(DB, is_current=False))
+    health = evaluate(unreadable, stale, replace(MIRRORED, state=PairState.COPY))
+
+    assert health.format_headline() == "NO SERVICE at paris: disk reads fail at paris; not served: db"
+    assert not health.findings[0].fixes

@@ -95,6 +95,12 @@ groups:
         annotations:
           summary: "Array {{ $labels.instance }} or its peer has a disk problem: {{ $labels.kind }}"
           description: "pairvol health names the site and the volumes."
+      - alert: PairvolReadsFail
+        expr: pairvol_health_findings{kind=~"disk_unreadable|bad_block"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Array {{ $labels.instance }} or its peer cannot read a disk: {{ $labels.kind }}"
+          description: "pairvol health names the site and the volumes."
       - alert: PairvolLowSpace
         expr: pairvol_health_findings{kind="low_space"} > 0
         for: 1m
