@@ -37,7 +37,6 @@ from target.volumes.content_samples import ContentRecord
 from target.volumes.file_volume import FileVolume
 from target.volumes.region_map import open_region_map
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
-from target.volumes.unflushed_writes import merge_ranges
 from target.volumes.volume_identity import write_volume_id
 
 if TYPE_CHECKING:
@@ -122,7 +121,7 @@ class Storage:
         if isinstance(backend.store, FileVolume) and not config.write_protected:
             unflushed = backend.store.unflushed
             unflushed.on_lost_changed = partial(self.lost_writes.update, backend.volume_id)
-            unflushed.set_lost(merge_ranges([*unflushed.lost_ranges, *self.lost_writes.get(backend.volume_id)]))
+            unflushed.add_lost(self.lost_writes.get(backend.volume_id))
 
         has_other_writers = config.write_protected or backend.gateway is not None
         is_sampled = self.is_durable and backend.persistent_id and not has_other_writers

@@ -23,7 +23,7 @@ from storage_model.errors import UserError, fix_for_file
 from storage_model.volume import Buffer, MediumFailure, Volume
 from target.runtime.worker_threads import WorkerThreads
 from target.volumes.companion_files import ATOMIC_LOG_SUFFIX, SIDE_DIRECTORY_SUFFIX
-from target.volumes.file_system import sync_parent_directory, write_durably
+from target.volumes.file_system import evicting_on_error, sync_parent_directory, write_durably
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
 
 _T = TypeVar("_T")
@@ -198,7 +198,8 @@ def _replay(volume: int, path: Path, log: Path, size_bytes: int, *, read_only: b
                     f"volume file {path}: {log.name} holds an interrupted atomic write",
                     fix="serve it writable once so that the write is replayed",
                 )
-            _write_durably(volume, *record)
+            with evicting_on_error(volume):
+                _write_durably(volume, *record)
 
         # A record that stayed would be replayed over later writes.
         if header and not read_only:

@@ -44,11 +44,12 @@ def is_block_device(path: Path) -> bool:
 
 def measure_device(path: Path) -> int:
     """Return the size in bytes of the block device ``path``, or 0 for anything else. Blocks."""
-    return int(_read_sysfs(_find_sysfs_directory(path) / "size") or 0) * 512 if is_block_device(path) else 0
+    if not is_block_device(path):
+        return 0
+    return int(_read_sysfs(_find_sysfs_directory(path.stat().st_rdev) / "size") or 0) * 512
 
 
-def _find_sysfs_directory(path: Path) -> Path:
-    number = path.stat().st_rdev
+def _find_sysfs_directory(number: int) -> Path:
     return Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}").resolve()
 
 
@@ -57,9 +58,12 @@ def can_punch_holes(path: Path) -> bool:
 
     An unmap must read its whole range there, and frees no space. BLKDISCARD would not promise zeros afterwards.
     """
-    if not is_block_device(path):
-        return True
-    device = _find_sysfs_directory(path)
+    return not is_block_device(path) or has_write_zeroes(path.stat().st_rdev)
+
+
+def has_write_zeroes(number: int) -> bool:
+    """Return whether the device ``number`` has WRITE ZEROES now. An LV lacks it while it has an LVM snapshot."""
+    device = _find_sysfs_directory(number)
     disk = device.parent if (device / "partition").exists() else device
     return _read_sysfs(disk / "queue/write_zeroes_max_bytes") != "0"
 

@@ -13,7 +13,7 @@ import signal
 import stat
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from threading import Lock
 from typing import Final
@@ -31,7 +31,7 @@ _pwritev2 = getattr(_LIBC, "pwritev64v2", None) or getattr(_LIBC, "pwritev2", No
 _BufferStart = ctypes.c_char * 0
 
 PAGE_BYTES = 4096
-_MAX_FOLIO_BYTES = 2 << 20
+LARGEST_FOLIO_BYTES = 2 << 20
 _CACHESTAT = 451
 """The system call number of cachestat(2) on every architecture, available since Linux 6.5."""
 _CachestatRange = ctypes.c_uint64 * 2  # off, len
@@ -88,6 +88,11 @@ def _call_libc(
         if (code := ctypes.get_errno()) != errno.EINTR:
             raise OSError(code, os.strerror(code))
     return done
+
+
+def round_to_folios(start: int, end: int) -> tuple[int, int]:
+    """Return the start and end of a byte range that covers every folio that the given one can touch."""
+    return start & -LARGEST_FOLIO_BYTES, end + -end % LARGEST_FOLIO_BYTES
 
 
 class PageCache:
@@ -157,13 +162,16 @@ class PageCache:
         """Return whether the first ``size_bytes`` have no dirty pages and none under writeback. False if unknown."""
         return self._cachestat(0, size_bytes) and not self._result[1] and not self._result[2]
 
+    def has_any_page(self, offset_bytes: int, length_bytes: int) -> bool:
+        """Return whether any page of the range is cached. False if unknown."""
+        return self._cachestat(offset_bytes, length_bytes) and self._result[0] > 0
+
     def evict(self, start: int, end: int) -> None:
         """Drop the clean pages of a byte range. Blocks, and may be called from any thread. Raises OSError.
 
         The range is rounded outwards, because the kernel keeps a large folio that lies only partly inside it.
         """
-        start = start & -_MAX_FOLIO_BYTES
-        end = end + -end % _MAX_FOLIO_BYTES
+        start, end = round_to_folios(start, end)
         os.posix_fadvise(self._descriptor.value, start, end - start, os.POSIX_FADV_DONTNEED)
 
     def prefetch(self, extents: Iterable[tuple[int, int]]) -> None:
@@ -221,6 +229,20 @@ def is_open_for_writing(descriptor: int) -> bool:
     except OSError as error:
         return error.errno == errno.EAGAIN
     return False
+
+
+@contextmanager
+def evicting_on_error(descriptor: int) -> Iterator[None]:
+    """Evict the clean pages of a file if the block, which syncs it, raises OSError. Blocks.
+
+    Linux keeps the data of a failed writeback as clean pages. A volume that is in service uses ``stale_pages`` instead.
+    """
+    try:
+        yield
+    except OSError:
+        with suppress(OSError):
+            os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+        raise
 
 
 def sync_parent_directory(path: Path) -> None:

@@ -14,6 +14,9 @@ The file is never memory-mapped: a full disk must cause ENOSPC, which becomes a 
 Linux reports a writeback error only once and then discards the data. After such an error, every flush and FUA write
 fails until all possibly lost ranges have been rewritten (``unflushed_writes``). The ranges that a killed predecessor
 process left unflushed are unknown, so an error in the first flush after startup affects the whole volume.
+
+After a failed writeback or fallocate(2), the page cache can differ from the disk. The affected ranges are evicted
+before any further I/O (``stale_pages``), so a read returns only data that the disk has or will get.
 """
 
 import asyncio
@@ -23,7 +26,7 @@ import logging
 import os
 import resource
 import stat
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
@@ -45,7 +48,7 @@ from storage_model.volume import (
 from target.runtime.loop_handoff import Handoff, current_handoff
 from target.runtime.worker_threads import WorkerThreads
 from target.volumes.atomic_write_log import AtomicWriteLog, replay_atomic_write
-from target.volumes.block_device import can_punch_holes, check_device, device_volume_id, is_block_device
+from target.volumes.block_device import check_device, device_volume_id, has_write_zeroes, is_block_device
 from target.volumes.file_opening import (
     extend_file,
     file_size,
@@ -57,8 +60,9 @@ from target.volumes.file_opening import (
 from target.volumes.file_system import FileExtents, PageCache, is_on_memory_fs, write_durably
 from target.volumes.path_errors import explain_open_error
 from target.volumes.shared_flushes import SharedFlushes
+from target.volumes.stale_pages import StalePages
 from target.volumes.uncached_reads import UncachedReads
-from target.volumes.unflushed_writes import MAX_EXACT_RANGES, UnflushedWrites
+from target.volumes.unflushed_writes import MAX_EXACT_RANGES, Range, UnflushedWrites
 from target.volumes.volume_identity import ensure_volume_id, read_volume_id
 from target.volumes.write_back_errors import WriteBackErrors
 from target.volumes.zeroing import ZERO_CHUNK_BYTES
@@ -131,9 +135,7 @@ class FileVolume:
 
         self.read_only = read_only
         self._is_thin = is_thin
-        # Without WRITE ZEROES, the kernel would write every zero, and a copy of empty regions would fill a thin pool.
-        stays_allocated = not is_thin and (not self.is_device or can_punch_holes(path))
-        self._unmap_mode = _FALLOC_FL_KEEP_SIZE | (_FALLOC_FL_ZERO_RANGE if stays_allocated else _FALLOC_FL_PUNCH_HOLE)
+        self._unmap_mode = _FALLOC_FL_KEEP_SIZE | (_FALLOC_FL_PUNCH_HOLE if is_thin else _FALLOC_FL_ZERO_RANGE)
         self._size_bytes = size_bytes
         self._block_length = block_length
 
@@ -155,12 +157,13 @@ class FileVolume:
         self._durable_writes: set[Callable[[], None]] = set()  # queued or running
 
         self._extents = FileExtents(descriptor, block_length)
-        self._can_unmap = True
+        self._can_unmap = True  # until a file system refuses; a device is asked each time
         self._has_unmapped = False
-        self._zeroing: set[Callable[[], None]] = set()
+        self._zeroing: set[Hashable] = set()
         """The queued or running calls of fallocate(2), during which no I/O runs on the event loop.
 
         They hold a lock that even a read with RWF_NOWAIT needs if it misses the cache, or starts the readahead.
+        ``StalePages`` is a member too, while it has pages to evict.
         """
         self.is_unmap_proportional = self.is_device
         """True for a device, which may write zeros at any speed, and for a file without holes (``SlowStore``)."""
@@ -168,7 +171,8 @@ class FileVolume:
 
         self._errors = WriteBackErrors(descriptor)
         self._errors_seen = 0
-        self.unflushed = UnflushedWrites()
+        self._stale_pages = StalePages(descriptor, self._errors, self._zeroing)
+        self.unflushed = UnflushedWrites(self._invalidate_cache)
         """The ranges that are not flushed yet, and those lost to writeback errors.
 
         When a file with lost writes is reopened, the caller adds those of the earlier open.
@@ -339,6 +343,11 @@ class FileVolume:
         self._handle_writeback_errors()
         had_lost_writes = self.has_lost_writes
         self.unflushed.clear_lost()
+
+        # Do not wait for the next I/O, because a restart would no longer know which ranges to evict.
+        if self._stale_pages.ranges:
+            with suppress(OSError):  # closed, or no thread can be started
+                _ = self._workers.run(self._stale_pages.evict)
         return had_lost_writes
 
     def file_bytes(self) -> int:
@@ -683,6 +692,8 @@ class FileVolume:
         self._flush_workers.shut_down()
         if self._atomic_log is not None:
             self._atomic_log.close()
+        if self._descriptor >= 0:
+            self._stale_pages.evict()  # the cache outlives the descriptor
         descriptor = self._descriptor
         self._descriptor = -1
         self._errors.close()
@@ -766,6 +777,10 @@ class FileVolume:
                 len(lost),
             )
 
+    def _invalidate_cache(self, ranges: list[Range]) -> None:
+        if not self._is_in_memory:  # there, the cache is the disk
+            self._stale_pages.add(ranges)
+
     def _raise_if_writes_lost(self) -> None:
         lost = self.unflushed.lost_ranges
         if lost:
@@ -776,6 +791,9 @@ class FileVolume:
     async def _run_in_thread(self, work: Callable[[], _T], *, writes: bool, threads: WorkerThreads | None = None) -> _T:
         if self._descriptor < 0:
             raise MediumFailure(f"{self.path} is closed")
+        if self._stale_pages.ranges:
+            work = partial(self._stale_pages.evict_and_run, work)
+
         try:
             return await (self._workers if threads is None else threads).run(work)
         except (OSError, VolumeError) as error:
@@ -843,21 +861,38 @@ class FileVolume:
         So is a range for which fallocate(2) fails. That write reports any real error, with its offset.
         """
         if length_bytes > ZERO_CHUNK_BYTES:
-            mode = _FALLOC_FL_KEEP_SIZE | _FALLOC_FL_ZERO_RANGE
-            with self._extents.punching_hole():
-                if _LIBC.fallocate(self._descriptor, mode, offset_bytes, length_bytes) == 0:
-                    return
+            with self._extents.punching_hole(), suppress(OSError):
+                self._fallocate(_FALLOC_FL_KEEP_SIZE | _FALLOC_FL_ZERO_RANGE, offset_bytes, length_bytes)
+                return
         self._write_all(bytes(length_bytes), offset_bytes)
 
+    def _fallocate(self, mode: int, offset_bytes: int, length_bytes: int) -> None:
+        """Zero a range with fallocate(2). Raises OSError."""
+        if _LIBC.fallocate(self._descriptor, mode, offset_bytes, length_bytes) == 0:
+            return
+        code = ctypes.get_errno()
+
+        # Linux zeroes the cache first, even if the device then refuses the call.
+        self._invalidate_cache([(offset_bytes, length_bytes)])
+        self._stale_pages.evict()
+        raise OSError(code, os.strerror(code))
+
     def _punch_hole(self, offset_bytes: int, length_bytes: int) -> None:
-        if self._can_unmap:
-            if _LIBC.fallocate(self._descriptor, self._unmap_mode, offset_bytes, length_bytes) == 0:
+        """Unmap a range, or else overwrite its data with zeros."""
+        # Without WRITE ZEROES, a device refuses to punch a hole. To zero a range, the kernel would write every zero,
+        # and a copy of empty regions would fill a thin pool.
+        if self._can_unmap and (not self.is_device or has_write_zeroes(self.disk_id)):
+            try:
+                self._fallocate(self._unmap_mode, offset_bytes, length_bytes)
                 return
-            code = ctypes.get_errno()
-            if code not in (errno.EOPNOTSUPP, errno.ENOSYS):
-                raise OSError(code, os.strerror(code))
-            self._can_unmap = False
-            self.is_unmap_proportional = True
+            except OSError as error:
+                if self.is_device:
+                    pass  # any failure has dropped the range's unflushed writes, so older data must not reappear
+                elif error.errno in (errno.EOPNOTSUPP, errno.ENOSYS):
+                    self._can_unmap = False
+                    self.is_unmap_proportional = True
+                else:
+                    raise
 
         for done in range(0, length_bytes, ZERO_CHUNK_BYTES):
             self._write_zeros(offset_bytes + done, min(ZERO_CHUNK_BYTES, length_bytes - done))
@@ -865,10 +900,9 @@ class FileVolume:
     def _write_zeros(self, offset_bytes: int, length_bytes: int) -> None:
         """Zero those regions of a range that have data. Writing the others would allocate them, as on a thin LV."""
         mask = 0
-        with suppress(OSError, MediumFailure):  # the write may repair an unreadable block
-            # Bypass clean cached pages, which differ from the disk after a failed writeback.
-            os.posix_fadvise(self._descriptor, offset_bytes, length_bytes, os.POSIX_FADV_DONTNEED)
-            mask = 0 if self._errors.count else find_zero_mask(self._read_bytes(offset_bytes, length_bytes))
+        if not self._stale_pages.overlaps(offset_bytes, length_bytes):
+            with suppress(MediumFailure):  # the write may repair an unreadable block
+                mask = find_zero_mask(self._read_bytes(offset_bytes, length_bytes))
         for run, is_zero in split_at_zeros(mask, length_bytes):
             if not is_zero:
                 self._write_all(bytes(len(run)), offset_bytes + run.start)

@@ -81,9 +81,13 @@ class _WriteSet:
 
 
 class UnflushedWrites:
-    """The unflushed and lost ranges of a volume. Flushes are numbered and may overlap. Use on the event loop only."""
+    """The unflushed and lost ranges of a volume. Flushes are numbered and may overlap. Use on the event loop only.
 
-    def __init__(self) -> None:
+    ``invalidate_cache`` is called with the ranges that become lost, whose cached data the disk may lack.
+    """
+
+    def __init__(self, invalidate_cache: Callable[[list[Range]], None] = lambda ranges: None) -> None:
+        self._invalidate_cache = invalidate_cache
         self._written = _WriteSet()
         self.recent = self._written.exact
         """The (offset, length) of recent unflushed writes. For speed, the write path appends to it directly."""
@@ -122,7 +126,7 @@ class UnflushedWrites:
         recorded again: as lost if a writeback has failed meanwhile, and otherwise as unflushed or durable.
         """
         if loss_count != self.loss_count:
-            self.set_lost(merge_ranges([*self.lost_ranges, (offset_bytes, length_bytes)]))
+            self.add_lost([(offset_bytes, length_bytes)])
         elif is_durable:
             self.record_durable_write(offset_bytes, length_bytes)
         else:
@@ -194,8 +198,8 @@ class UnflushedWrites:
     def mark_all_lost(self, size_bytes: int) -> None:
         """Mark all unflushed ranges as lost, clipped to ``size_bytes``. The kernel does not report which one failed."""
         unflushed = (each for written in (self._written, *self._flushing.values()) for each in written.ranges())
-        everything = merge_ranges([*self.lost_ranges, *self.awaited_durable, *unflushed])
-        self.set_lost([(offset, min(length, size_bytes - offset)) for offset, length in everything])
+        merged = merge_ranges([*self.awaited_durable, *unflushed])
+        self.add_lost([(offset, min(length, size_bytes - offset)) for offset, length in merged])
         self._flushing = {}
         self._start_write_set()
         self._earlier.clear()  # the page cache may return data that the disk lacks, which must not become a sample
@@ -207,6 +211,11 @@ class UnflushedWrites:
         self._written = _WriteSet()
         self.recent = self._written.exact
         self._stale_count = 0
+
+    def add_lost(self, ranges: list[Range]) -> None:
+        """Record further ranges as lost."""
+        self._invalidate_cache(ranges)
+        self.set_lost(merge_ranges([*self.lost_ranges, *ranges]))
 
     def set_lost(self, ranges: list[Range]) -> None:
         """Replace the lost ranges with ``ranges``, which are sorted and disjoint."""

@@ -23,7 +23,7 @@ from storage_model.errors import UserError, fix_for_file
 from storage_model.shell import format_command
 from target.runtime.machine_identity import machine_identity
 from target.volumes.block_device import device_volume_id, is_block_device
-from target.volumes.file_system import sync_parent_directory
+from target.volumes.file_system import evicting_on_error, sync_parent_directory
 from target.volumes.store_access import access_store
 
 VOLUME_ID_XATTR = "user.pairvol.identity"
@@ -63,7 +63,8 @@ def ensure_volume_id(descriptor: int, path: Path, *, new: bool) -> str:
     try:
         os.setxattr(descriptor, VOLUME_ID_XATTR, new_id.encode(), 0 if new else os.XATTR_CREATE)
         if not new:  # the caller syncs a new file
-            os.fsync(descriptor)
+            with evicting_on_error(descriptor):
+                os.fsync(descriptor)
         return new_id
     except FileExistsError:  # another array that serves this write-protected file won the race
         return _read_xattr(descriptor, path) or new_id

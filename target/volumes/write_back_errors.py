@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Final, TypeVar
 
 _SYNC_FILE_RANGE_WAIT_BEFORE: Final = 1
+_SYNC_FILE_RANGE_WRITE_AND_WAIT: Final = 7
 _OFFSET_PAST_EOF: Final = 1 << 62
 """An offset beyond any data, so that sync_file_range(2) does not wait but still reports errors for the whole file."""
 _DATA_LOSS_ERRNOS: Final = (errno.EIO, errno.ENOSPC, errno.EDQUOT)
@@ -78,6 +79,13 @@ class WriteBackErrors:
             with self._lock:
                 self.count += 1
         self._poll()
+
+    def write_dirty_pages(self, offset_bytes: int, length_bytes: int) -> None:
+        """Write back the dirty pages of a range, and leave any error for the next flush to report. Blocks."""
+        failed = _LIBC.sync_file_range(self._descriptor, offset_bytes, length_bytes, _SYNC_FILE_RANGE_WRITE_AND_WAIT)
+        if failed and ctypes.get_errno() in _DATA_LOSS_ERRNOS and not self.has_probe:
+            with self._lock:
+                self.count += 1
 
     def _poll(self) -> None:
         with self._lock:

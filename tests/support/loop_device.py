@@ -61,6 +61,16 @@ def memory_devices(tmp_path: Path, require_root: None, require_tool: Callable[[s
         yield make
 
 
+@contextmanager
+def failing_writes(backing: Path) -> Iterator[None]:
+    """Make the writes of the loop devices on the file ``backing`` fail, by making it immutable."""
+    subprocess.run(["chattr", "+i", backing], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["chattr", "-i", backing], check=True)
+
+
 @pytest.fixture(name="disk")
 def freezable_disk(attach_loop: AttachLoop, tmp_path: Path, require_tool: Callable[[str], str]) -> Iterator[Path]:
     """Yield the mount point of a new ext4 file system on a loop device."""

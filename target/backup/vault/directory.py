@@ -18,7 +18,14 @@ from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
 from target.backup.vault.deleted_files import DeletedFiles
 from target.backup.vault.files import TEMPORARY, Place
 from target.runtime.worker_threads import WorkerThreads
-from target.volumes.file_system import PAGE_BYTES, FileExtents, count_allocated_bytes, punch_hole, sync_parent_directory
+from target.volumes.file_system import (
+    PAGE_BYTES,
+    FileExtents,
+    count_allocated_bytes,
+    evicting_on_error,
+    punch_hole,
+    sync_parent_directory,
+)
 
 MAX_NAMES = 1 << 22
 """The most names in one directory. Full packs of that number would have 85 TiB."""
@@ -194,7 +201,8 @@ def _remove(paths: Sequence[Path]) -> None:
 def _sync(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     try:
-        os.fsync(descriptor)
+        with evicting_on_error(descriptor):
+            os.fsync(descriptor)
     finally:
         os.close(descriptor)
 
@@ -212,7 +220,8 @@ def _free(path: Path, ranges: Sequence[tuple[int, int]]) -> None:
             if offset < end and not punch_hole(descriptor, offset, end - offset):
                 for at in range(offset, end, _CHUNK_BYTES):
                     _write_all(descriptor, bytes(min(_CHUNK_BYTES, end - at)), at)
-        os.fsync(descriptor)
+        with evicting_on_error(descriptor):
+            os.fsync(descriptor)
 
         if not any(_read_data(descriptor, [(0, status.st_size)])):
             path.unlink()
