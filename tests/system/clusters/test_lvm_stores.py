@@ -28,6 +28,23 @@ lvcreate --virtualsize 1G --thin --name ballast vg0/pool
 lvcreate --size 320M --name linear vg0
 lvcreate --size 16M --name other vg0
 """
+STACKED_DEVICES = {
+    "raid1": """
+        modprobe raid1
+        lvcreate --size 40M --name leg1 vg0
+        lvcreate --size 40M --name leg2 vg0
+        mdadm --create /dev/md0 --run --assume-clean --level=1 --raid-devices=2 /dev/vg0/leg1 /dev/vg0/leg2
+        ln -s /dev/md0 /dev/raid1
+    """,
+    "crypt": """
+        modprobe -a dm-crypt xts
+        lvcreate --size 32M --name ciphertext vg0
+        key=$(head -c 32 /dev/urandom | sha256sum | cut -c -64)
+        dmsetup create crypt --table "0 65536 crypt aes-xts-plain64 $key 0 /dev/vg0/ciphertext 0"
+        ln -s /dev/mapper/crypt /dev/crypt
+    """,
+}
+"""The commands that create /dev/NAME, a device without WRITE ZEROES."""
 SET_UP_HOST = (
     "(pairvol host add $(grep ^Init /etc/iscsi/initiatorname.iscsi) --volume {} other --script || echo exit 1) | sh"
 )
@@ -132,3 +149,31 @@ async def fill_the_pool_and_extend_it(host: Node) -> None:
     await host.run("dd if=/dev/urandom of=/srv/thin/file bs=1M count=64 conv=fsync")
     await host.run("(pairvol health || true) | grep thin")
     await host.run("systemctl stop --no-block ballast; lvextend --size 1G vg0/pool")
+
+
+@pytest.mark.parametrize("name", STACKED_DEVICES)
+async def test_trim_keeps_the_replicas_equal_without_write_zeroes(machines: QuorumCluster, name: str) -> None:
+    berlin, paris = machines.nodes
+    device = f"/dev/pairvol/{name}"
+    await paris.run(STACKED_DEVICES[name])
+    assert await paris.run(f"cat /sys/block/$(basename $(realpath /dev/{name}))/queue/write_zeroes_max_bytes") == "0\n"
+
+    await berlin.run(f"pairvol volume add {name} 32M --local")
+    await paris.run(f"pairvol volume add {name} --file /dev/{name} --active-active --force")
+    await berlin.run(f"pairvol pair wait {name} in-sync; {SET_UP_HOST.format(name)}")
+
+    # The first trim covers part of a cached page, which a refused hole punch would zero only in the cache.
+    for number, (restarted, skipped, length) in enumerate([(paris, 512, 3072), (berlin, 4096, 3 << 20)]):
+        await restarted.run("systemctl restart pairvol")
+        await machines.sites.until_whole()
+        await berlin.run(f"""
+            dd if=/dev/urandom of={device} bs=4M seek={number} count=1 iflag=fullblock oflag=direct conv=fsync
+            blkdiscard --force --offset {(number << 22) + skipped} --length {length} {device}
+            sync {device}
+        """)
+
+    await run_on_both(machines, "sync; echo 3 >/proc/sys/vm/drop_caches")
+    on_file = await berlin.run(f"sha256sum </var/lib/pairvol/{name}.img")
+    on_device = await paris.run(f"dd if=/dev/{name} bs=1M count=32 iflag=direct status=none | sha256sum")
+    assert on_device == on_file
+    await berlin.run(f"cmp --bytes 3072 --ignore-initial 512 /var/lib/pairvol/{name}.img /dev/zero")
