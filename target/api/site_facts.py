@@ -216,6 +216,8 @@ class VolumeFacts(Message, frozen=True, omit_defaults=True):
     unfenced_hosts: tuple[UnfencedHost, ...] = ()
     """For an active/passive quorum disk, the gaps in the fencing of its group that have outlasted a takeover."""
     read_failure: ReadFailure | None = None
+    store_problem: str = ""
+    """The reason why the store has not been reopened since its handle died, or "" if that handle works."""
 
     def list_writers(self, *states: WriteState) -> list[str]:
         """Return the hosts whose writes are in one of ``states``."""

@@ -55,6 +55,8 @@ class Backend:
     """The file or block device, if the store is one."""
     regular_file: Path | None = None
     """The same as ``path``, but None for a block device."""
+    mount_point: Path | None = None
+    """The mount point of the file system of ``regular_file``, when that was opened."""
     key: KeyFile | MemoryKey | None = None
     """The key of an encrypted volume."""
     gateway: Gateway | None = None
@@ -79,6 +81,11 @@ class Backend:
     def store_id(self) -> str:
         """The ID that an NBD export or RBD image has by itself, or ""."""
         return self.store.volume_id if isinstance(self.store, NetworkVolume) else ""
+
+    async def check_handle(self) -> None:
+        """Raise MediumFailure if the store is a file or block device whose handle has died."""
+        if isinstance(self.store, FileVolume):
+            await self.store.check_handle()
 
     def decrypt(self, volume: Volume) -> Volume:
         """Return ``volume``, which has this store's data or a snapshot of it, as hosts see it."""
@@ -208,7 +215,16 @@ def _open_file(config: VolumeConfig, path: Path, size_bytes: int | None, free_sp
     )
 
     regular_file = None if store.is_device else path
-    return Backend(store, store.volume_id, path=path, regular_file=regular_file, key=key, marker=PairMarker(path))
+    mount_point = None if store.is_device else next(filter(os.path.ismount, store.real_path.parents), None)
+    return Backend(
+        store,
+        store.volume_id,
+        path=path,
+        regular_file=regular_file,
+        mount_point=mount_point,
+        key=key,
+        marker=PairMarker(path),
+    )
 
 
 def _name_image(config: VolumeConfig, array: ArrayConfig) -> ImageName:

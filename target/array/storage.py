@@ -151,7 +151,7 @@ class Storage:
             return TemporarySideFiles(Path(tempfile.gettempdir()) if beside is None else beside.parent)
         directory = beside or self.state_dir / "snapshots" / backend.volume_id
         owner = f"{self.metadata.file_tag}-{backend.volume_id}"
-        return SideFileDirectory(directory, owner, self.metadata.last_deleted_snapshot)
+        return SideFileDirectory(directory, owner, self.metadata.last_deleted_snapshot, backend.check_handle)
 
     async def open_region_map(self, backend: Backend, size_bytes: int, *, is_new: bool) -> Volume | None:
         """Open or create the map of a promoted volume. Return None if nothing will read it. Raises OSError."""

@@ -21,6 +21,7 @@ from storage_model.event_marks import STEP
 from storage_model.pair.states import PairRole
 from storage_model.volume import VolumeError
 from target.array.backends import Backend, backing_size_bytes
+from target.array.dead_stores import DeadStores
 from target.array.disk_usage import DiskUsage
 from target.array.offline_volumes import (
     ACCEPTABLE,
@@ -100,6 +101,9 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         self.point_restores = storage.point_restores
 
         self.usage = DiskUsage(self._served)
+        self.dead_stores = DeadStores(
+            self._served, self.usage, lambda each: self.make_store_identity(each, self.config)
+        )
         self.stamps = StoreStamps(self._served)
         tasks = BackgroundTasks("volumes")
         self.snapshot_services = SnapshotServices(self._served, self.units, visible_units, storage, server, tasks)

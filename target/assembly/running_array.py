@@ -98,7 +98,7 @@ async def running_array(
 
         tasks = RunningTasks()
         services.push_async_callback(tasks.stop)
-        tasks.add(asyncio.create_task(running.reloader.retry_offline_volumes()))
+        tasks.add(asyncio.create_task(running.reloader.retry_stores()))
         await services.enter_async_context(_serve_api(running, management))
         services.push_async_callback(management.stop)
         management.start()

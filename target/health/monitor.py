@@ -400,7 +400,8 @@ class HealthMonitor:
         served = self._volumes
         roles = [unit.gateway.role for unit in served.units.values() if unit.gateway is not None]
         failed = [volume.name for volume in served.values() if _has_lost_writes(volume)]
-        local = served.config, self._events.local.cursor, roles, failed, self._reads.failures.copy()
+        dead = list(filter(None, map(served.dead_stores.get_problem, served)))
+        local = served.config, self._events.local.cursor, roles, failed, dead, self._reads.failures.copy()
         if (peer := self._remote.peer) is None:
             return local
         records = [each.replica.record for each in peer.controls.values()]
@@ -552,6 +553,7 @@ class HealthMonitor:
             wwid=unit.identity.linux_wwid if offline is None and self._needs_unique_wwid(config) else "",
             epoch=stored.epoch if stored else 0,
             is_file_deleted=self._volumes.usage.is_file_deleted(name),
+            store_problem=self._volumes.dead_stores.get_problem(name),
             writes=self._observe_writes(unit, at_peer.get(pair)),
             read_failure=None if volume is None else self._reads.failures.get(volume),
         )

@@ -27,7 +27,7 @@ from storage_model.volume import Volume, VolumeError
 from target.runtime.background_tasks import BackgroundTasks, gather_all
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.change_tracker import FullComparison
-from target.snapshots.interfaces import SideFileStore, SnapshotCatalog, VolumeSnapshots
+from target.snapshots.interfaces import SideFileStore, SnapshotCatalog, VolumeSnapshots, assume_alive
 from target.snapshots.snapshot_table import STORED_STATES, SnapshotTable, hold_all
 from target.snapshots.snapshot_volume import SnapshotVolume
 
@@ -125,20 +125,23 @@ class ArraySnapshots:
         is_verified: bool = False,
         has_atomic_writes: bool = True,
         is_writing_now: Callable[[], bool] = lambda: False,
+        check_backing: Callable[[], Awaitable[None]] = assume_alive,
     ) -> SnapshotVolume:
         """Open the snapshots of a volume, and return the filter through which all its writes must pass.
 
         ``problem``, unless empty, says why the volume is no longer the one that its snapshots were taken of. If the
         volume is attached already, the new filter replaces the old one, which the caller closes. ``native`` is given
         for a backing store that has snapshots of its own, and replaces copy-before-write. ``is_verified`` is True if
-        the store is known to be as it was when its snapshots were closed.
+        the store is known to be as it was when its snapshots were closed. ``check_backing`` raises ``VolumeError``
+        if its handle has died.
         """
         await self._stop_deletions(name)
 
         free_space = self._free_space and partial(self._free_space, name)
         is_overwritten = partial(self._is_overwritten, name)
+        record_lost = partial(self.table.mark_lost, name)
         chain = native or SnapshotChain(
-            name, backing, store, free_space, self._abort_transfer, partial(self.table.mark_lost, name), is_overwritten
+            name, backing, store, free_space, self._abort_transfer, record_lost, is_overwritten, check_backing
         )
         if is_verified or native:
             self._verified.add(name)

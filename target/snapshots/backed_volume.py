@@ -73,7 +73,7 @@ class BackedVolume(CopyOnWrite):
     ) -> None:
         super().__init__(_MAGIC + identity.encode(), point_bytes)
         self.store = store
-        self._map_file = map_file
+        self.map_file = map_file
         self._open_point = open_point
         self._space_limit = space_limit
         self._fills = RunningTasks()
@@ -103,7 +103,7 @@ class BackedVolume(CopyOnWrite):
 
     @property
     def _map(self) -> Volume:
-        return self._map_file
+        return self.map_file
 
     async def _read_base(self, offset_bytes: int, length_bytes: int) -> Buffer:
         regions = self._find_regions(offset_bytes, length_bytes)
@@ -135,11 +135,11 @@ class BackedVolume(CopyOnWrite):
             await self._space_limit.check_space(copied_bytes, is_low_priority=True)
 
     async def _write_marks(self, offset_bytes: int, sectors: Buffer) -> None:
-        await self._map_file.write(offset_bytes, sectors, fua=True)
+        await self.map_file.write(offset_bytes, sectors, fua=True)
 
     async def load(self) -> None:
         await super().load()
-        await self._map_file.flush()  # a killed process may have left a mark in the page cache
+        await self.map_file.flush()  # a killed process may have left a mark in the page cache
 
     # The interface of a volume
 
@@ -267,7 +267,7 @@ class BackedVolume(CopyOnWrite):
     async def close_map(self) -> None:
         """Close the map, but not the store. That stays usable through this object only if it lacks no region."""
         await self.stop_filling()
-        await self._map_file.close()
+        await self.map_file.close()
 
 
 def find_store(volume: Volume) -> Volume:

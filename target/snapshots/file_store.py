@@ -7,7 +7,7 @@ import re
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -20,7 +20,7 @@ from storage_model.shell import format_command
 from storage_model.snapshot import UNLIMITED_BYTES, SnapshotRecord, SnapshotState, compute_reserve_bytes
 from storage_model.volume import MediumFailure, SpaceExhausted, Volume, VolumeError
 from target.runtime.worker_threads import WorkerThreads
-from target.snapshots.interfaces import ReserveReached
+from target.snapshots.interfaces import ReserveReached, assume_alive
 from target.snapshots.side_file import bitmap_bytes
 from target.volumes.companion_files import SIDE_DIRECTORY_SUFFIX
 from target.volumes.file_system import sync_parent_directory
@@ -72,10 +72,18 @@ class SideFileDirectory:
     """A ``SideFileStore`` in ``directory``, which exists only while it has files.
 
     The file names start with ``owner``, which is ``CATALOG-VOLUME``, the IDs of both. ``last_deleted`` is the
-    highest number of a snapshot that the catalog has deleted.
+    highest number of a snapshot that the catalog has deleted. ``check_volume`` raises VolumeError if the handle of the
+    volume has died.
     """
 
-    def __init__(self, directory: Path, owner: str, last_deleted: int = 0) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        owner: str,
+        last_deleted: int = 0,
+        check_volume: Callable[[], Awaitable[None]] = assume_alive,
+    ) -> None:
+        self._check_volume = check_volume
         self._last_deleted = last_deleted
         self.directory = directory
         self._owner = owner
@@ -95,6 +103,21 @@ class SideFileDirectory:
     def is_stalled(self) -> bool:
         """True while the disk blocks a write to a side file."""
         return bool(self._files) and any(file.is_stalled for file in self._files)
+
+    def list_files(self) -> list[FileVolume]:
+        """Return the open side files."""
+        return [file for file in self._files if file.is_open]
+
+    def on_reopened(self, files: Collection[FileVolume]) -> None:
+        """Continue with those of ``files`` that are side files, whose handles had died.
+
+        Only the lost writes of an overlay matter, because they are a host's. A copy counts only after its flush, and
+        the loss of a volatile one shows as a wrong checksum.
+        """
+        for file in filter(self._files.__contains__, files):
+            self.device = file.disk_id
+            if file.path.suffix != ".overlay":
+                file.unflushed.clear_lost()
 
     def scan(self, records: Sequence[SnapshotRecord], *, is_writable: bool) -> None:
         """Find the side files, and open those that the snapshots ``records`` need. Blocks, and changes nothing.
@@ -184,6 +207,7 @@ class SideFileDirectory:
         return self._found
 
     async def create(self, number: int, size_bytes: int) -> Volume:
+        await self._check_volume()  # otherwise the directory could be created in an empty mount point
         file = await self._run(partial(self._create, number, size_bytes))
         self._files.add(file)
         return file

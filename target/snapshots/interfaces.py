@@ -18,6 +18,10 @@ ReadFromPeer: TypeAlias = Callable[[int, int], Awaitable[Buffer | None]]
 """A function that returns a range (offset, length) of the volume from its peer, or None unless that is equal."""
 
 
+async def assume_alive() -> None:
+    """Check a volume that has no handle which could die."""
+
+
 async def read_from_nowhere(offset_bytes: int, length_bytes: int) -> None:
     """The ``ReadFromPeer`` of a local volume."""
 

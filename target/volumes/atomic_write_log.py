@@ -106,9 +106,18 @@ class AtomicWriteLog:
         """Wait for the write in flight, then empty the log file."""
         self.thread.shut_down()
         if self._descriptor >= 0:
-            os.ftruncate(self._descriptor, 0)
-            os.close(self._descriptor)
-            self._descriptor = -1
+            with suppress(OSError):  # the next open empties it
+                os.ftruncate(self._descriptor, 0)
+        self.abandon()
+
+    def abandon(self) -> None:
+        """Wait for the write in flight, then close the log file. The next open replays any record."""
+        self.thread.shut_down()
+        descriptor = self._descriptor
+        self._descriptor = -1
+        if descriptor >= 0:
+            with suppress(OSError):  # a dead mount fails even this
+                os.close(descriptor)
 
 
 class MirroredWriteLog:

@@ -30,6 +30,7 @@ from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
+from threading import Lock
 from time import monotonic
 from typing import Final, TypeVar
 
@@ -49,6 +50,7 @@ from target.runtime.loop_handoff import Handoff, current_handoff
 from target.runtime.worker_threads import WorkerThreads
 from target.volumes.atomic_write_log import AtomicWriteLog, replay_atomic_write
 from target.volumes.block_device import check_device, device_volume_id, has_write_zeroes, is_block_device
+from target.volumes.dead_handles import find_death, read_death, release_handle
 from target.volumes.file_opening import (
     extend_file,
     file_size,
@@ -122,6 +124,9 @@ class FileVolume:
         should_flush_early: bool = False,
     ) -> None:
         self._descriptor = descriptor
+        self._descriptor_lock = Lock()  # a release must not hit a number that a close has freed
+        self.death = ""
+        """The error with which the handle has died, or "". All I/O then fails, until :meth:`take_handle`."""
         self.path = path
         self.real_path = path.resolve()
         status = os.fstat(descriptor)
@@ -361,6 +366,68 @@ class FileVolume:
         except OSError:
             return False
 
+    @property
+    def is_open(self) -> bool:
+        return self._descriptor >= 0
+
+    def find_death(self) -> str:
+        """Return the error that shows the handle to be dead, or "". Blocks."""
+        return find_death(self._descriptor, is_device=self.is_device)
+
+    def note_death(self, death: str) -> None:
+        """Apply a result of :meth:`find_death`. The unflushed writes are lost together with the handle."""
+        if death and self.is_open and not self.death:
+            self.death = death
+            log.error("%s: its file system or device is gone (%s); I/O fails until it is reopened", self.path, death)
+            self._lose_unflushed_writes()
+
+    def _lose_unflushed_writes(self) -> None:
+        self._errors.add()
+        self._handle_writeback_errors()
+
+    async def check_handle(self) -> None:
+        """Test the handle, and raise MediumFailure if it is dead."""
+        if not self.death:
+            with suppress(OSError):  # the volume is closed
+                self.note_death(await self._workers.run(self.find_death))
+        self._raise_if_dead()
+
+    def _raise_if_dead(self) -> None:
+        if self.death:
+            raise MediumFailure(f"{self.path}: its file system or device is gone ({self.death})")
+
+    def release_now(self) -> None:
+        """Close all handles of a dead file. Its atomic write log keeps any record. Blocks; raises OSError."""
+        if self._atomic_log is not None:
+            self._atomic_log.abandon()
+            self._atomic_log = None
+        with self._descriptor_lock:
+            if self.is_open:
+                release_handle(self._descriptor)
+                self._errors.close()
+
+    def open_again(self) -> "FileVolume":
+        """Open the path of one of the array's own files, which has no lock and no ID. Blocks; raises OSError."""
+        descriptor = os.open(self.path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
+        return FileVolume(descriptor, self.path, file_size(descriptor), self._block_length, False, True, "")
+
+    def take_handle(self, successor: "FileVolume") -> None:
+        """After :meth:`release_now`, continue on the file of ``successor``, with its lock. The caller closes that.
+
+        The descriptor keeps its number, so all objects that have it remain valid.
+        """
+        self._lose_unflushed_writes()  # those that were in flight at the death
+        with self._descriptor_lock:
+            if self.is_open:
+                os.dup2(successor._descriptor, self._descriptor, inheritable=False)
+                self._errors.close()  # the next flush opens a probe of the new file
+
+        self.real_path = successor.real_path
+        self.inode = successor.inode
+        self.disk_id = successor.disk_id
+        self._extents = FileExtents(self._descriptor, self._block_length)
+        self.death = ""
+
     def erase_now(self) -> None:
         """Durably discard the data of a regular file, which must then be closed. Blocks; raises OSError."""
         os.ftruncate(self._descriptor, 0)
@@ -488,7 +555,7 @@ class FileVolume:
         A write waits if the disk is stalled or throttled, or for a read-modify-write. If a page is evicted between this
         check and the write, the handoff limits the stall of the event loop.
         """
-        if self._is_writing_inline or self._zeroing or self._handoff is None:
+        if self._is_writing_inline or self._zeroing or self.death or self._handoff is None:
             return None
         if self._write_in_threads_until and monotonic() < self._write_in_threads_until:
             return None
@@ -573,6 +640,7 @@ class FileVolume:
 
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         """Write atomically and durably: first to the atomic write log, then to the volume."""
+        self._raise_if_dead()
         if self._atomic_log is None:
             self._atomic_log = AtomicWriteLog(self.real_path, self.disk_id)
         journal = self._atomic_log
@@ -694,14 +762,17 @@ class FileVolume:
             self._atomic_log.close()
         if self._descriptor >= 0:
             self._stale_pages.evict()  # the cache outlives the descriptor
-        descriptor = self._descriptor
-        self._descriptor = -1
+        with self._descriptor_lock:
+            descriptor = self._descriptor
+            self._descriptor = -1
         self._errors.close()
         if descriptor >= 0:
-            os.close(descriptor)
+            with suppress(OSError):  # a dead mount fails even this, and only a flush makes a promise
+                os.close(descriptor)
 
     async def _modify(self, offset_bytes: int, length_bytes: int, work: Callable[[], None]) -> None:
         """Run a write or unmap in a worker thread, and track its range as unflushed."""
+        self._raise_if_dead()  # a write that never begins is not lost
         unflushed = self.unflushed
         unflushed.record_write(offset_bytes, length_bytes)
         losses = unflushed.loss_count
@@ -729,6 +800,7 @@ class FileVolume:
             finally:
                 self._durable_writes.discard(work)  # here, because the thread outlasts an aborted command
 
+        self._raise_if_dead()
         unflushed = self.unflushed
         losses = unflushed.loss_count
         unflushed.awaited_durable.append((offset_bytes, length_bytes))
@@ -791,6 +863,7 @@ class FileVolume:
     async def _run_in_thread(self, work: Callable[[], _T], *, writes: bool, threads: WorkerThreads | None = None) -> _T:
         if self._descriptor < 0:
             raise MediumFailure(f"{self.path} is closed")
+        self._raise_if_dead()
         if self._stale_pages.ranges:
             work = partial(self._stale_pages.evict_and_run, work)
 
@@ -798,6 +871,8 @@ class FileVolume:
             return await (self._workers if threads is None else threads).run(work)
         except (OSError, VolumeError) as error:
             self.unflushed.require_flush()  # a write may be partly applied, and callers test a failed disk with a flush
+            self.note_death(read_death(error))
+            await self.check_handle()
             if isinstance(error, VolumeError):
                 raise
             raise _to_volume_error(error, self.path, writes=writes) from error

@@ -54,11 +54,15 @@ class WriteBackErrors:
         try:
             return work()
         except losses:
-            with self._lock:
-                self.count += 1
+            self.add()
             raise
         finally:
             self._poll()
+
+    def add(self) -> None:
+        """Count an error that the probe does not report."""
+        with self._lock:
+            self.count += 1
 
     def _open_probe(self) -> None:
         """Open a second description of the file, to poll for writeback errors, unless it is already open.
@@ -76,8 +80,7 @@ class WriteBackErrors:
         """Count all pending errors now, so that the next flush does not report them. Does not wait for the disk."""
         self._open_probe()
         if _consume_error(self._descriptor):
-            with self._lock:
-                self.count += 1
+            self.add()
         self._poll()
 
     def write_dirty_pages(self, offset_bytes: int, length_bytes: int) -> None:
@@ -94,9 +97,12 @@ class WriteBackErrors:
 
     def close(self) -> None:
         """Close the extra file descriptor that is used to poll for writeback errors."""
-        if self._probe_descriptor >= 0:
-            os.close(self._probe_descriptor)
+        with self._lock:
+            descriptor = self._probe_descriptor
             self._probe_descriptor = -1
+        if descriptor >= 0:
+            with suppress(OSError):  # a dead mount fails even this
+                os.close(descriptor)
 
 
 def _consume_error(descriptor: int) -> bool:

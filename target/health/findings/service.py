@@ -276,7 +276,9 @@ def check_disks(view: VolumeView) -> Iterator[Finding]:
             continue
 
         since = volume.disk_since
-        if volume.disk is DiskState.SLOW:
+        if volume.store_problem:
+            yield _report_dead_store(view, site, volume.store_problem, is_paired=is_paired)
+        elif volume.disk is DiskState.SLOW:
             yield view.report(Kind.DISK_SLOW, f"the disk at {site} is slow", site=site, since=since)
         elif volume.disk is DiskState.STALLED:
             fixes = suggest_replacement(view, site) if is_paired and list_stalled_sites(view) == [site] else ()
@@ -320,6 +322,14 @@ def _report_read_failure(view: VolumeView, site: str, volume: VolumeFacts, failu
     text = f"disk reads fail at {site}"
     detail = "check the disk and its file system; the array's log has the error"
     return view.report(Kind.DISK_UNREADABLE, text, detail, *fixes, site=site, since=failure.since, level=level)
+
+
+def _report_dead_store(view: VolumeView, site: str, problem: str, *, is_paired: bool) -> Finding:
+    text = f"disk failed: the file system or device of the store at {site} is gone"
+    detail = f"{problem}; mount or connect the original again, and the array reopens it by itself"
+    if is_paired:
+        return view.report(Kind.DISK_FAILED, text, detail, *suggest_replacement(view, site), site=site)
+    return view.report(Kind.DISK_FAILED, text, f"{detail}. If it is lost, restart {site} for further advice", site=site)
 
 
 def _report_deleted_file(view: VolumeView, site: str) -> Finding:

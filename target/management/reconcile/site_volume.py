@@ -83,6 +83,12 @@ class SiteVolume:
         return None if file is None else Path(os.path.abspath(self.base / file))
 
     @property
+    def mount_point(self) -> Path | None:
+        """The mount point below which the volume's file was opened, or None if it has no open file."""
+        served = self._array.volumes.get(self.name)
+        return None if served is None else served.backend.mount_point
+
+    @property
     def record(self) -> VolumeRecord | None:
         """The volume's record, or None if it is hand-written or does not exist."""
         return self._reloader.record.volumes.get(self.name)

@@ -50,6 +50,9 @@ async def is_store_intact(store: BackingStore) -> bool:
     """Return True if ``store`` responds, and is still the one at its path."""
     if is_stalled(store) or not isinstance(store, FileVolume):
         return not is_stalled(store)
+    if store.death:
+        return False
+
     path = store.path
     volume_id = store.volume_id
     with suppress(OSError, UserError):
@@ -61,13 +64,19 @@ async def choose_new_store(volume: SiteVolume, place: DefaultStore, size_bytes: 
     """Return an unused store in ``place``. Raises UserError.
 
     Without a chosen default store, a missing file is replaced in its own directory. An empty file that an interrupted
-    command has left behind is used again.
+    command has left behind is used again. If the file system of the open file has been unmounted, the state directory
+    takes its place, because the next mount would hide a new file there.
     """
     assert volume.record is not None
     with suppress(OSError, StoreUnresponsive):
         old = volume.path
         if place == DefaultStore() and old is not None and await access_store(old, partial(_is_missing_file, old)):
             place = DefaultStore(str(old.parent))
+
+        if place.directory and (mount_point := volume.mount_point) is not None:
+            directory = Path(place.directory)
+            if await access_store(directory, partial(_is_unmounted, directory, mount_point)):
+                place = DefaultStore()
 
     config = volume.require()
     original = make_absolute(place.make_store(volume.name, 1), volume.base)  # a number marks a store as a replacement
@@ -82,6 +91,11 @@ async def _is_unusable(store: Store, volume: VolumeConfig, size_bytes: int) -> b
     with suppress(UserError):
         return await _examine(Path(store.file), volume, size_bytes) is not Content.EMPTY
     return True
+
+
+def _is_unmounted(directory: Path, mount_point: Path) -> bool:
+    """Return True if ``directory`` is at or below ``mount_point``, and nothing that works is mounted there."""
+    return Path(os.path.realpath(directory)).is_relative_to(mount_point) and not os.path.ismount(mount_point)
 
 
 def _is_missing_file(path: Path) -> bool:

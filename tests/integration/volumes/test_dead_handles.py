@@ -1,0 +1,358 @@
+"""A store whose handle has died is reopened, with real arrays on a FUSE mount or a file system that is shut down."""
+
+import asyncio
+import fcntl
+import os
+import shlex
+import signal
+import struct
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from initiator_shim.initiator.command_executor import execute_with_ua_retry
+from initiator_shim.initiator.transport import IscsiSession
+from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
+from storage_model.errors import UserError
+from target.api.health_report import Kind
+from target.testing.harness.processes import ChildProcess, run_to_end
+from target.testing.harness.waiting import wait_until
+from tests.support.cdbs import read_cdb, write_cdb
+from tests.support.health import list_commands
+from tests.support.health_waits import has_advice, has_finding, has_text, is_healthy, wait_for_health
+from tests.support.loop_device import MakeDevice, memory_devices  # noqa: F401 (a fixture)
+
+pytestmark = pytest.mark.slow
+
+OLD = b"o" * 4096
+NEW = b"n" * 4096
+FAR_LBA = 4096
+"""A block in another snapshot region than block 0."""
+FLUSH = bytes([0x35, *bytes(9)])
+RESERVE = bytes([0x16, *bytes(5)])
+WRITE_ATOMIC = struct.pack(">BxQxxHxx", 0x9C, 0, 8)
+RESERVATION_CONFLICT = 0x18
+FS_IOC_SHUTDOWN = 0x8004587D
+NO_LOG_FLUSH = struct.pack("I", 2)
+IS_GONE = has_text("the file system or device of the store at berlin is gone")
+
+
+async def run(*command: str | Path) -> None:
+    result = await run_to_end(list(map(str, command)), TIMEOUT_SECONDS)
+    assert result[0] == 0, result
+
+
+class FileServer:
+    """A FUSE mount of the directory ``exported`` at ``path``. Its open files die with its process."""
+
+    process: ChildProcess
+
+    def __init__(self, directory: Path) -> None:
+        self.exported = directory / "exported"
+        self.path = directory / "mounted"
+        self.exported.mkdir()
+        self.path.mkdir()
+
+    async def start(self) -> None:
+        command = ["bindfs", "-f", str(self.exported), str(self.path)]
+        self.process = await ChildProcess.start("bindfs", command, self.path.parent)
+        await wait_until(self.path.is_mount, what="the FUSE mount")
+
+    async def crash(self) -> None:
+        self.process.send_signal(signal.SIGKILL)
+        await self.process.end()
+        await run("umount", "--lazy", self.path)
+
+    async def stop(self) -> None:
+        if self.path.is_mount():
+            await self.crash()
+
+
+@pytest.fixture
+async def server(tmp_path: Path, require_tool: Callable[[str], str], require_root: None) -> AsyncIterator[FileServer]:
+    require_tool("bindfs")
+    server = FileServer(tmp_path)
+    await server.start()
+    yield server
+    await server.stop()
+
+
+@pytest.fixture
+async def sites(tmp_path: Path, server: FileServer) -> AsyncIterator[ManagedSites]:
+    async with ManagedSites(tmp_path) as sites:
+        yield sites
+
+
+@pytest.fixture
+async def site(tmp_path: Path, server: FileServer) -> AsyncIterator[ManagedSite]:
+    """A site without a peer."""
+    site = ManagedSite(tmp_path, "berlin")
+    site.init()
+    await site.start()
+    yield site
+    await site.stop()
+
+
+async def send(session: IscsiSession, cdb: bytes, data: bytes = b"") -> int:
+    return (await execute_with_ua_retry(session, 0, cdb, data, 0, TIMEOUT_SECONDS)).status
+
+
+async def read(session: IscsiSession, lba: int) -> bytes:
+    result = await execute_with_ua_retry(session, 0, read_cdb(lba, 8), b"", len(OLD), TIMEOUT_SECONDS)
+    assert result.status == 0
+    return bytes(result.data_in)
+
+
+async def fill(site: ManagedSite) -> IscsiSession:
+    """Write ``OLD`` at block 0 and ``FAR_LBA``. The snapshot renews the samples, so that no flush follows by itself."""
+    session = await site.admin_session()
+    for lba in (0, FAR_LBA):
+        assert await send(session, write_cdb(lba, 8, fua=True), OLD) == 0
+    await site.manage("snapshot create", name="db", snapshot="before")
+    return session
+
+
+async def add_local(site: ManagedSite, directory: Path) -> IscsiSession:
+    await site.manage("volume add", name="db", size="4MiB", mode="local", file=str(directory / "db.img"))
+    return await fill(site)
+
+
+async def until_reopened(site: ManagedSite) -> None:
+    await wait_until(lambda: "volume db: reopened" in site.log, within=30, what="the reopening")
+
+
+async def follow_advice(site: ManagedSite, command: str) -> None:
+    health = await wait_for_health(site, has_advice(command), within=30)
+    advised = next(each for each in list_commands(health) if each.startswith(f"pairvol {command}"))
+    result = await site.cli(*shlex.split(advised)[1:])
+    assert result[0] == 0, result
+
+
+def overwrite(file: Path, data: bytes) -> None:
+    with file.open("r+b") as opened:
+        opened.write(data)
+
+
+async def test_idle_volume_keeps_its_session_reservation_and_snapshot(site: ManagedSite, server: FileServer) -> None:
+    session = await add_local(site, server.path)
+    assert await send(session, RESERVE) == 0
+    assert await send(session, WRITE_ATOMIC, NEW) == 0
+    assert await send(session, FLUSH) == 0
+
+    await server.crash()
+    await wait_for_health(site, IS_GONE, within=30)
+    assert await send(session, write_cdb(FAR_LBA, 8), NEW) != 0
+    assert await send(session, WRITE_ATOMIC, NEW) != 0
+    with pytest.raises(UserError):
+        await site.manage("snapshot create", name="db", snapshot="during")
+    assert not os.listdir(server.path), "nothing is created in the empty mount point"
+
+    await server.start()
+    await wait_for_health(site, is_healthy, within=30)
+    assert await read(session, 0) == NEW
+    assert await send(session, WRITE_ATOMIC, NEW) == 0
+    assert await send(session, write_cdb(FAR_LBA, 8, fua=True), NEW) == 0
+    other = await site.admin_session()
+    assert await send(other, write_cdb(0, 8), OLD) == RESERVATION_CONFLICT
+
+    await other.logout()
+    await session.logout()
+    await site.manage("snapshot restore", name="db", snapshot="before", force=True)
+    data = (server.exported / "db.img").read_bytes()
+    assert data.startswith(OLD) and data.startswith(OLD, FAR_LBA * 512)
+
+
+async def test_write_that_finds_the_handle_dead_costs_no_snapshot(site: ManagedSite, server: FileServer) -> None:
+    session = await add_local(site, server.path)
+    await server.crash()
+    assert await send(session, write_cdb(FAR_LBA, 8), NEW) != 0
+
+    await server.start()
+    await until_reopened(site)
+    assert await send(session, write_cdb(FAR_LBA, 8, fua=True), NEW) == 0
+    await session.logout()
+    await site.manage("snapshot restore", name="db", snapshot="before", force=True)
+    assert (server.exported / "db.img").read_bytes().startswith(OLD, FAR_LBA * 512)
+
+
+@pytest.mark.parametrize("should_restart", [False, True])
+async def test_unflushed_writes_of_a_local_volume_need_acceptance(
+    site: ManagedSite, server: FileServer, should_restart: bool
+) -> None:
+    session = await add_local(site, server.path)
+    assert await send(session, write_cdb(0, 8), NEW) == 0
+    await session.logout()
+
+    await server.crash()
+    if should_restart:
+        await site.stop()
+    await server.start()
+    await (site.start() if should_restart else until_reopened(site))
+
+    session = await site.admin_session()
+    assert await read(session, FAR_LBA) == OLD
+    assert await send(session, FLUSH) != 0
+    await follow_advice(site, "volume accept")
+    assert await send(session, FLUSH) == 0
+    await wait_for_health(site, is_healthy)
+    assert "Traceback" not in site.log
+
+
+@pytest.mark.parametrize("impostor", ["empty", "copy without ID", "other data"])
+async def test_other_file_at_the_path_is_neither_served_nor_changed(
+    site: ManagedSite, server: FileServer, impostor: str
+) -> None:
+    session = await add_local(site, server.path)
+    await server.crash()
+    file = server.exported / "db.img"
+    original = file.rename(server.exported / "original")
+    if impostor == "empty":
+        file.touch()
+    elif impostor == "copy without ID":
+        await run("cp", original, file)
+    else:
+        await run("cp", "--archive", original, file)
+        overwrite(file, NEW)
+    changed_at = file.stat().st_ctime_ns
+
+    await server.start()
+    await wait_for_health(site, has_finding(Kind.DISK_FAILED, "is another store"), within=30)
+    assert await send(session, write_cdb(8, 8), NEW) != 0
+    assert file.stat().st_ctime_ns == changed_at
+
+    original.rename(file)
+    await wait_for_health(site, is_healthy, within=30)
+    assert await read(session, 0) == OLD
+
+
+@pytest.mark.parametrize("should_restart", [False, True])
+@pytest.mark.parametrize(
+    ("mode", "creator"), [("active/active", "berlin"), ("active/active", "paris"), ("active/passive", "paris")]
+)
+async def test_replica_resyncs_its_unflushed_writes(
+    sites: ManagedSites, server: FileServer, mode: str, creator: str, should_restart: bool
+) -> None:
+    """The site that creates the volume has the P-VOL. The mount is always at berlin."""
+    berlin = sites.berlin
+    assert (await berlin.cli("site", "set", "--store", str(server.path)))[0] == 0
+    await sites[creator].manage("volume add", name="db", size="4MiB", mode=mode)
+    await wait_for_health(berlin, is_healthy)
+    session = await fill(sites.paris)
+    assert await send(session, write_cdb(8, 8), NEW) == 0
+
+    await server.crash()
+    file = server.exported / (await berlin.list_files())["db"].relative_to(server.path)
+    overwrite(file, OLD + bytes(len(NEW)))  # the server has lost its cache
+    if should_restart:
+        await berlin.stop()
+    await server.start()
+    await (berlin.start() if should_restart else until_reopened(berlin))
+
+    await wait_until(lambda: file.read_bytes().startswith(OLD + NEW), within=60, what="the resync")
+    await wait_for_health(berlin, is_healthy)
+    assert "Traceback" not in berlin.log
+
+
+async def test_primary_without_failover_recovers_by_the_advice(sites: ManagedSites, server: FileServer) -> None:
+    berlin = sites.berlin
+    await berlin.manage("volume add", name="db", size="4MiB", mode="active/passive", file=str(server.path / "db.img"))
+    await wait_for_health(berlin, is_healthy)
+    session = await fill(berlin)
+    assert await send(session, write_cdb(8, 8), NEW) == 0
+
+    await server.crash()
+    overwrite(server.exported / "db.img", OLD + bytes(len(NEW)))
+    await server.start()
+    await until_reopened(berlin)
+
+    await follow_advice(berlin, "pair resync")
+    await wait_for_health(berlin, is_healthy)
+    assert (server.exported / "db.img").read_bytes().startswith(OLD + NEW)
+
+
+@pytest.mark.parametrize("is_default_store", [False, True])
+async def test_replica_whose_mount_stays_away_is_replaced_elsewhere(
+    sites: ManagedSites, server: FileServer, is_default_store: bool
+) -> None:
+    berlin = sites.berlin
+    if is_default_store:
+        assert (await berlin.cli("site", "set", "--store", str(server.path)))[0] == 0
+    await berlin.manage("volume add", name="db", size="4MiB", mode="active/active", file=str(server.path / "db.img"))
+    await wait_for_health(berlin, is_healthy)
+    session = await fill(sites.paris)
+
+    await server.crash()
+    await wait_for_health(sites.paris, IS_GONE, within=30)
+    await follow_advice(berlin, "volume move")
+    await wait_for_health(berlin, is_healthy)
+    assert await read(session, 0) == OLD
+    assert not os.listdir(server.path)
+
+
+async def test_encrypted_volume_is_reopened(site: ManagedSite, server: FileServer) -> None:
+    await site.stop()
+    site.use_file(f'[[volumes]]\nname = "db"\nsize = "4MiB"\nfile = "{server.path}/db.img"\nencrypted = true\n')
+    await site.start()
+    session = await fill(site)
+
+    await server.crash()
+    await server.start()
+    await until_reopened(site)
+    assert await read(session, 0) == OLD
+
+
+async def test_renamed_file_and_hung_mount_are_not_dead(site: ManagedSite, server: FileServer) -> None:
+    """The reopening of another volume shows that the array has examined the handles."""
+    (directory := server.path.parent / "second").mkdir()
+    second = FileServer(directory)
+    await second.start()
+    async with AsyncExitStack() as cleanup:
+        cleanup.push_async_callback(second.stop)
+        session = await add_local(site, server.path)
+        await site.manage("volume add", name="logs", size="1MiB", mode="local", file=str(second.path / "logs.img"))
+        assert await send(session, write_cdb(0, 8), NEW) == 0
+
+        async def restart_second(count: int) -> None:
+            await second.crash()
+            await second.start()
+            await wait_until(lambda: site.log.count("volume logs: reopened") == count, within=30, what="the reopening")
+
+        (server.exported / "db.img").rename(server.exported / "renamed.img")
+        await restart_second(1)
+        server.process.send_signal(signal.SIGSTOP)
+        cleanup.callback(server.process.send_signal, signal.SIGCONT)
+        await restart_second(2)
+
+    assert await send(session, FLUSH) == 0
+    assert "db.img: its file system or device is gone" not in site.log
+
+
+async def test_file_system_that_was_shut_down_can_be_mounted_again(
+    site: ManagedSite, make_device: MakeDevice, tmp_path: Path, require_tool: Callable[[str], str]
+) -> None:
+    device = make_device(256)
+    (disk := tmp_path / "disk").mkdir()
+    await run(require_tool("mkfs.ext4"), "-q", device)
+    await run("mount", device, disk)
+    async with AsyncExitStack() as cleanup:
+        cleanup.push_async_callback(run, "umount", "--lazy", disk)
+        session = await add_local(site, disk)
+        assert await send(session, WRITE_ATOMIC, OLD) == 0
+        assert await send(session, write_cdb(0, 8), NEW) == 0
+
+        descriptor = os.open(disk, os.O_RDONLY)
+        await asyncio.to_thread(fcntl.ioctl, descriptor, FS_IOC_SHUTDOWN, NO_LOG_FLUSH)
+        os.close(descriptor)
+
+        async def try_unmount() -> bool:
+            return (await run_to_end(["umount", str(disk)], TIMEOUT_SECONDS))[0] == 0
+
+        await wait_until(try_unmount, within=30, interval=0.2, what="the release of all handles")
+        await run("mount", device, disk)
+        await until_reopened(site)
+        await follow_advice(site, "volume accept")
+        assert await read(session, FAR_LBA) == OLD
+        assert await send(session, write_cdb(FAR_LBA, 8, fua=True), NEW) == 0
+        await wait_for_health(site, is_healthy)
