@@ -3,7 +3,7 @@
 The snapshot filter of a volume lists the reads that have failed below it, including those that a pair has then served
 from the peer. Faults are injected above the filter, so they are not listed.
 
-A listed read is only a suspicion. The watch repeats it at the backing store until it succeeds, so that neither the
+A listed read is only a suspicion. The watch repeats it below the filter until it succeeds, so that neither the
 report nor its end depends on further reads of a host. Samples of other places tell a bad block from a dead disk.
 """
 
@@ -27,7 +27,9 @@ CONFIRMING_PROBES = 3
 """The number of consecutive probes that must fail before a volume is reported."""
 CONFIRM_SECONDS = 2.0
 RECHECK_SECONDS = 10.0
-"""The pause between the probes of a reported volume. It is longer, because each read of a bad block delays a disk."""
+"""The pause between the probes of a reported volume."""
+MAX_BAD_BLOCK_PAUSE_SECONDS = 3600.0
+"""The pause for a bad block doubles up to this, because each attempt can stall a disk for longer than a pair waits."""
 _SAMPLED_PARTS = 8
 
 
@@ -55,8 +57,16 @@ class ReadWatch:
 
     async def _probe_until_readable(self, volume: ServedVolume) -> None:
         failed_probes = 0
+        bad_block_pause = RECHECK_SECONDS
         while volume.filter.failed_reads:
-            await asyncio.sleep(RECHECK_SECONDS if volume in self.failures else CONFIRM_SECONDS)
+            if (failure := self.failures.get(volume)) is None:
+                await asyncio.sleep(CONFIRM_SECONDS)
+            elif failure.is_whole_disk:
+                await asyncio.sleep(RECHECK_SECONDS)
+            else:
+                await _wait_unless_changed(volume, bad_block_pause)
+                bad_block_pause = min(2 * bad_block_pause, MAX_BAD_BLOCK_PAUSE_SECONDS)
+
             with suppress(VolumeError):  # a store that is only unavailable proves nothing
                 if (error := await _repeat_failed_reads(volume)) is not None:
                     failed_probes += 1
@@ -68,6 +78,9 @@ class ReadWatch:
 
     async def _report(self, volume: ServedVolume, error: MediumFailure) -> None:
         """Record that the oldest failed read still ends with ``error``, and log a change. Raises VolumeError."""
+        if not volume.filter.failed_reads:  # a move has replaced the filter
+            return
+
         start, _ = volume.filter.failed_reads[0]
         offset_bytes = start if error.offset_bytes is None else error.offset_bytes
         is_whole_disk = await _is_mostly_unreadable(volume.store, offset_bytes)
@@ -82,12 +95,21 @@ class ReadWatch:
         self.failures[volume] = ReadFailure(offset_bytes, is_whole_disk, since)
 
 
+async def _wait_unless_changed(volume: ServedVolume, seconds: float) -> None:
+    """Wait for ``seconds``, or until another read has failed, which may mean that the whole disk is dead."""
+    known = list(volume.filter.failed_reads)
+    for _ in range(math.ceil(seconds / RECHECK_SECONDS)):
+        await asyncio.sleep(RECHECK_SECONDS)
+        if volume.filter.failed_reads != known:
+            return
+
+
 async def _repeat_failed_reads(volume: ServedVolume) -> MediumFailure | None:
     """Repeat the failed reads, and remove each that succeeds. Stop at the first medium error, and return it."""
     failed_reads = volume.filter.failed_reads
     while failed_reads:
         try:
-            await volume.store.read(*failed_reads[0])
+            await volume.filter.backing.read(*failed_reads[0])
         except MediumFailure as error:
             return error
         del failed_reads[0]

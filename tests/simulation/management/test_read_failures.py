@@ -12,6 +12,7 @@ from unittest.mock import patch
 import pytest
 
 from storage_model.volume import MediumFailure
+from target.health import read_watch
 from target.health.read_watch import RECHECK_SECONDS
 from target.volumes.file_volume import FileVolume
 from tests.simulation.management.steps import GOOD_DATA, SIZE_BYTES, Scenario, fill, has_data, list_kinds, query
@@ -102,3 +103,16 @@ async def fail_replica(world: World, name: str) -> None:
 @pytest.mark.parametrize("name", ["db", "log"])
 def test_unreadable_replica_is_reported_although_the_peer_serves_its_reads(simulate: Simulate, name: str) -> None:
     simulate(partial(fail_replica, name=name))
+
+
+async def count_reads_of_a_bad_block(world: World) -> None:
+    await fill(world, "solo", GOOD_DATA)
+    with unreadable(world, "solo", ONE_BLOCK):
+        assert await has_data(world, "solo", None)
+        with patch.object(read_watch, "_repeat_failed_reads", wraps=read_watch._repeat_failed_reads) as repeat:
+            await asyncio.sleep(20 * RECHECK_SECONDS)
+    assert repeat.call_count == read_watch.CONFIRMING_PROBES + 4  # after pauses of 10, 20, 40 and 80 s
+
+
+def test_bad_block_is_read_less_and_less_often(simulate: Simulate) -> None:
+    simulate(count_reads_of_a_bad_block)
