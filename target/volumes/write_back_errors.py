@@ -18,6 +18,8 @@ _SYNC_FILE_RANGE_WRITE_AND_WAIT: Final = 7
 _OFFSET_PAST_EOF: Final = 1 << 62
 """An offset beyond any data, so that sync_file_range(2) does not wait but still reports errors for the whole file."""
 _DATA_LOSS_ERRNOS: Final = (errno.EIO, errno.ENOSPC, errno.EDQUOT)
+_NO_WRITEBACK_ERRNOS: Final = (errno.EBADF, errno.EINVAL, errno.ESPIPE, errno.ENOSYS, errno.EPERM)
+"""The errors with which sync_file_range(2) fails before it has written or reported anything."""
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _LIBC.sync_file_range.argtypes = (ctypes.c_int, ctypes.c_longlong, ctypes.c_longlong, ctypes.c_uint)
 
@@ -86,7 +88,9 @@ class WriteBackErrors:
     def write_dirty_pages(self, offset_bytes: int, length_bytes: int) -> None:
         """Write back the dirty pages of a range, and leave any error for the next flush to report. Blocks."""
         failed = _LIBC.sync_file_range(self._descriptor, offset_bytes, length_bytes, _SYNC_FILE_RANGE_WRITE_AND_WAIT)
-        if failed and ctypes.get_errno() in _DATA_LOSS_ERRNOS and not self.has_probe:
+        code = ctypes.get_errno() if failed else 0
+        is_left_to_probe = self.has_probe and code in _DATA_LOSS_ERRNOS  # it ignores others, such as ESTALE on NFS
+        if failed and code not in _NO_WRITEBACK_ERRNOS and not is_left_to_probe:
             with self._lock:
                 self.count += 1
 
