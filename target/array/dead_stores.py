@@ -101,10 +101,10 @@ class DeadStores:
         found = await identity.examine(config)
 
         # A start also accepts a new or rewritten store, but under a new WWID, and hosts still use the old one. Only a
-        # device can return under another ID. A write-protected file may have none, because it was derived.
+        # device can return under another ID. A write-protected file without a stored ID cannot be recognized.
         is_own = found.evidence.id is IdMatch.OWN or (store.is_device and found.evidence.is_device)
         is_recognized = is_own and found.verdict.is_recognized and found.volume_id == volume.backend.volume_id
-        if not (is_recognized or (config.write_protected and not found.store_id)):
+        if not is_recognized:
             raise _refuse(store)
         await identity.enforce(found)
 

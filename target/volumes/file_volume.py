@@ -92,6 +92,7 @@ _HUNG_SECONDS = 1.0
 """A write that has waited for a worker thread, or run in one, for longer counts as hung."""
 _PAGE_OFFSET_MASK: Final = 4095
 _NO_SPACE_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
+_DEAD: Final = "dead handle"
 
 _FALLOC_FL_KEEP_SIZE = 0x01
 _FALLOC_FL_PUNCH_HOLE = 0x02
@@ -168,7 +169,7 @@ class FileVolume:
         """The queued or running calls of fallocate(2), during which no I/O runs on the event loop.
 
         They hold a lock that even a read with RWF_NOWAIT needs if it misses the cache, or starts the readahead.
-        ``StalePages`` is a member too, while it has pages to evict.
+        ``StalePages`` is a member too, while it has pages to evict, and so is ``_DEAD``.
         """
         self.is_unmap_proportional = self.is_device
         """True for a device, which may write zeros at any speed, and for a file without holes (``SlowStore``)."""
@@ -378,6 +379,7 @@ class FileVolume:
         """Apply a result of :meth:`find_death`. The unflushed writes are lost together with the handle."""
         if death and self.is_open and not self.death:
             self.death = death
+            self._zeroing.add(_DEAD)
             log.error("%s: its file system or device is gone (%s); I/O fails until it is reopened", self.path, death)
             self._lose_unflushed_writes()
 
@@ -426,6 +428,8 @@ class FileVolume:
         self.inode = successor.inode
         self.disk_id = successor.disk_id
         self._extents = FileExtents(self._descriptor, self._block_length)
+        self._cache = PageCache(self._descriptor)  # a query of the released handle has turned the old one off
+        self._zeroing.discard(_DEAD)
         self.death = ""
 
     def erase_now(self) -> None:
@@ -436,6 +440,9 @@ class FileVolume:
     async def grow(self, size_bytes: int) -> None:
         """Grow the volume, extending the file if necessary. On UserError, the size is unchanged."""
         assert size_bytes > self._size_bytes and not size_bytes % self._block_length
+        if self.death:
+            raise UserError(f"volume file {self.path}: its file system or device is gone", fix="see pairvol health")
+
         extend = partial(extend_file, self._descriptor, self.path, self._size_bytes, size_bytes)
         await self._workers.run(partial(extend, is_thin=self._is_thin, read_only=self.read_only))
 
@@ -555,7 +562,7 @@ class FileVolume:
         A write waits if the disk is stalled or throttled, or for a read-modify-write. If a page is evicted between this
         check and the write, the handoff limits the stall of the event loop.
         """
-        if self._is_writing_inline or self._zeroing or self.death or self._handoff is None:
+        if self._is_writing_inline or self._zeroing or self._handoff is None:
             return None
         if self._write_in_threads_until and monotonic() < self._write_in_threads_until:
             return None

@@ -55,8 +55,8 @@ class FileServer:
         self.exported.mkdir()
         self.path.mkdir()
 
-    async def start(self) -> None:
-        command = ["bindfs", "-f", str(self.exported), str(self.path)]
+    async def start(self, *options: str) -> None:
+        command = ["bindfs", "-f", *options, str(self.exported), str(self.path)]
         self.process = await ChildProcess.start("bindfs", command, self.path.parent)
         await wait_until(self.path.is_mount, what="the FUSE mount")
 
@@ -356,3 +356,42 @@ async def test_file_system_that_was_shut_down_can_be_mounted_again(
         assert await read(session, FAR_LBA) == OLD
         assert await send(session, write_cdb(FAR_LBA, 8, fua=True), NEW) == 0
         await wait_for_health(site, is_healthy)
+
+
+async def test_failed_write_does_not_make_an_older_copy_acceptable(site: ManagedSite, server: FileServer) -> None:
+    """Without extended attributes, only the samples tell the copy from the store, and a write drops its samples."""
+    await server.crash()
+    await server.start("--xattr-none")
+    session = await add_local(site, server.path)
+    file = server.exported / "db.img"
+    await run("cp", "-a", file, server.exported / "older")
+    assert await send(session, write_cdb(0, 8, fua=True), NEW) == 0
+    await site.manage("snapshot create", name="db", snapshot="newer")  # which renews the samples
+    for snapshot in "before", "newer":  # with a snapshot, the write would fail before it drops a sample
+        await site.manage("snapshot delete", name="db", snapshot=snapshot, force=True)
+    assert await send(session, FLUSH) == 0
+    await server.crash()
+    await wait_for_health(site, IS_GONE, within=30)
+
+    assert await send(session, write_cdb(0, 8), NEW) != 0
+    await run("cp", "-a", server.exported / "older", file)
+    await server.start("--xattr-none")
+
+    await wait_until(lambda: "is another store" in site.log or "db: reopened" in site.log, within=30, what="a verdict")
+    assert "is another store" in site.log and "volume db: reopened" not in site.log
+
+
+async def test_write_protected_volume_does_not_adopt_another_file(site: ManagedSite, server: FileServer) -> None:
+    await site.stop()
+    file = server.exported / "db.img"
+    file.write_bytes(OLD * 1024)
+    site.use_file(f'[[volumes]]\nname = "db"\nfile = "{server.path}/db.img"\nwrite_protected = true\n')
+    await site.start()
+
+    await server.crash()
+    file.unlink()
+    file.write_bytes(NEW * 1024)
+    await server.start()
+
+    await wait_until(lambda: "is another store" in site.log, within=30, what="the refusal")
+    assert os.listxattr(file) == []

@@ -49,7 +49,7 @@ class Bench:
         self.stored = ContentRecord()
         self.save_count = 0
         self.on_foreign_write = AsyncMock()
-        self.sampler = ContentSampler(self.disk, self.stored, self._save, self.on_foreign_write)
+        self.sampler = ContentSampler(self.disk, self.stored, self._save, self.on_foreign_write, AsyncMock())
         self.volume = SnapshotVolume(self.disk, Mock(is_empty=True, preserve=AsyncMock()))
         self.volume.set_sampler(self.sampler)
 
