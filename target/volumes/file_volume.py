@@ -165,10 +165,10 @@ class FileVolume:
         self._extents = FileExtents(descriptor, block_length)
         self._can_unmap = True  # until a file system refuses; a device is asked each time
         self._has_unmapped = False
-        self._zeroing: set[Hashable] = set()
-        """The queued or running calls of fallocate(2), during which no I/O runs on the event loop.
+        self._inline_blockers: set[Hashable] = set()
+        """The reasons for which no I/O runs on the event loop, such as queued or running calls of fallocate(2).
 
-        They hold a lock that even a read with RWF_NOWAIT needs if it misses the cache, or starts the readahead.
+        Those hold a lock that even a read with RWF_NOWAIT needs if it misses the cache, or starts the readahead.
         ``StalePages`` is a member too, while it has pages to evict, and so is ``_DEAD``.
         """
         self.is_unmap_proportional = self.is_device
@@ -177,7 +177,7 @@ class FileVolume:
 
         self._errors = WriteBackErrors(descriptor)
         self._errors_seen = 0
-        self._stale_pages = StalePages(descriptor, self._errors, self._zeroing)
+        self._stale_pages = StalePages(descriptor, self._errors, self._inline_blockers)
         self.unflushed = UnflushedWrites(self._invalidate_cache)
         """The ranges that are not flushed yet, and those lost to writeback errors.
 
@@ -379,7 +379,7 @@ class FileVolume:
         """Apply a result of :meth:`find_death`. The unflushed writes are lost together with the handle."""
         if death and self.is_open and not self.death:
             self.death = death
-            self._zeroing.add(_DEAD)
+            self._inline_blockers.add(_DEAD)
             log.error("%s: its file system or device is gone (%s); I/O fails until it is reopened", self.path, death)
             self._lose_unflushed_writes()
 
@@ -429,7 +429,7 @@ class FileVolume:
         self.disk_id = successor.disk_id
         self._extents = FileExtents(self._descriptor, self._block_length)
         self._cache = PageCache(self._descriptor)  # a query of the released handle has turned the old one off
-        self._zeroing.discard(_DEAD)
+        self._inline_blockers.discard(_DEAD)
         self.death = ""
 
     def erase_now(self) -> None:
@@ -453,7 +453,11 @@ class FileVolume:
 
     def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
         """Read without blocking if the whole range is cached, else return None (``DirectVolume``)."""
-        if self._zeroing or length_bytes > _MAX_ZERO_COPY_BYTES or not (self._supports_nowait or self._is_in_memory):
+        if (
+            self._inline_blockers
+            or length_bytes > _MAX_ZERO_COPY_BYTES
+            or not (self._supports_nowait or self._is_in_memory)
+        ):
             return None
 
         if self._is_in_memory:
@@ -474,7 +478,7 @@ class FileVolume:
 
     def readv_now(self, offset_bytes: int, buffers: list[memoryview]) -> bool:
         """Fill the buffers without blocking if the whole range is cached; return success (``VectoredVolume``)."""
-        if self._zeroing:
+        if self._inline_blockers:
             return False
         try:
             done = (os.preadv if self._is_in_memory else self._cache.read)(self._descriptor, buffers, offset_bytes)
@@ -486,13 +490,17 @@ class FileVolume:
         self, extents: Sequence[tuple[int, int]], done: Callable[[Sequence[Buffer] | Exception], None]
     ) -> bool:
         """Start small reads that are probably not cached (``BatchVolume``)."""
-        if self._zeroing or not self._supports_nowait or max(length for _, length in extents) > _MAX_INLINE_BYTES:
+        if (
+            self._inline_blockers
+            or not self._supports_nowait
+            or max(length for _, length in extents) > _MAX_INLINE_BYTES
+        ):
             return False
         return self._uncached_reads is not None and self._uncached_reads.submit(extents, done)
 
     def file_range_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
         """Return a FileRange for a zero-copy send if the whole range is cached, else None (``DirectVolume``)."""
-        if self._zeroing or length_bytes > _MAX_ZERO_COPY_BYTES:
+        if self._inline_blockers or length_bytes > _MAX_ZERO_COPY_BYTES:
             return None
         if not (self._is_in_memory or self._cache.is_cached(offset_bytes, length_bytes)):
             return None
@@ -562,7 +570,7 @@ class FileVolume:
         A write waits if the disk is stalled or throttled, or for a read-modify-write. If a page is evicted between this
         check and the write, the handoff limits the stall of the event loop.
         """
-        if self._is_writing_inline or self._zeroing or self._handoff is None:
+        if self._is_writing_inline or self._inline_blockers or self._handoff is None:
             return None
         if self._write_in_threads_until and monotonic() < self._write_in_threads_until:
             return None
@@ -601,7 +609,7 @@ class FileVolume:
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         """Read a range, on the event loop as far as it is small and cached, and otherwise in a worker thread."""
         if length_bytes <= _MAX_INLINE_BYTES:
-            if self._supports_nowait and not self._zeroing:
+            if self._supports_nowait and not self._inline_blockers:
                 buffer = bytearray(length_bytes)
                 try:
                     done = self._cache.read(self._descriptor, (buffer,), offset_bytes)
@@ -720,14 +728,14 @@ class FileVolume:
             try:
                 work()
             finally:
-                self._zeroing.discard(work)  # here, because the thread outlasts an aborted command
+                self._inline_blockers.discard(work)  # here, because the thread outlasts an aborted command
 
         if not self._is_in_memory:
-            self._zeroing.add(work)
+            self._inline_blockers.add(work)
         try:
             await self._modify(offset_bytes, length_bytes, run)
         except VolumeError:
-            self._zeroing.discard(work)  # it may not have reached a thread
+            self._inline_blockers.discard(work)  # it may not have reached a thread
             raise
 
     async def read_allocated(
