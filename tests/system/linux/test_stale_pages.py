@@ -62,7 +62,7 @@ def file(device: Store, tmp_path: Path, require_tool: Callable[[str], str]) -> I
 
 
 @pytest.fixture(params=["device", "file"])
-def store(request: pytest.FixtureRequest) -> Store:
+def store(request: pytest.FixtureRequest, require_root: None) -> Store:
     return request.getfixturevalue(request.param)
 
 
