@@ -204,7 +204,7 @@ def test_write_is_split_into_small_bursts(iscsi_array_factory: ArrayFactory) -> 
 def test_target_has_an_alias_and_a_longer_chap_challenge(iscsi_array_factory: ArrayFactory) -> None:
     login = {"TargetAlias": "Test array", "ChapChallengeLength": 32}
     array = iscsi_array_factory(chap=("user", "secret123456"), login=login)
-    array.device().read(0)
+    assert array.device().read(0) == ZEROS
 
 
 # Multipath and clusters

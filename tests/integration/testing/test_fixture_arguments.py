@@ -58,9 +58,9 @@ def test_page_code_can_be_written_as_in_the_standards(iscsi_array_factory: Array
 )
 def test_unknown_argument_is_rejected_with_the_fix(iscsi_array_factory: ArrayFactory, name: str, fix: str) -> None:
     with pytest.raises(UserError, match=fix):
-        iscsi_array_factory(**{name: "1"})  # type: ignore[arg-type]
+        iscsi_array_factory(**{name: "1"})  # type: ignore[arg-type]  # deliberately wrong
 
 
 def test_unknown_argument_of_two_sites_is_rejected_with_the_choices(array_pair_factory: ArrayPairFactory) -> None:
     with pytest.raises(UserError, match=r"'witnes': did you mean witness\?; use access, .*, fence, .*, trace"):
-        array_pair_factory(witnes=True)  # type: ignore[call-arg]
+        array_pair_factory(witnes=True)  # type: ignore[call-arg]  # deliberately wrong
