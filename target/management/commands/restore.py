@@ -522,5 +522,12 @@ async def _take_back(context: Context, request: _SwapRequest) -> None:
     peer = context.array.peer
     if peer is None or (control := peer.controls.get(name)) is None:
         raise UserError(f"pair {name} is offline", fix="see pairvol health")
+
+    # The peer has finished the resync, but its report of that may still be in flight.
+    wait = Wait(context)
+    replicas = control.group.replicas
+    while any(each.state is PairState.COPY for each in replicas.members) and wait.idle_seconds < SETTLE_SECONDS:
+        await wait.pause(f"waiting for the end of the resync of {name}")
+
     swap = PairRequest(PairVerb.SWAP_RESYNC, control.serial, request.epoch, no_copy=True, group=True)
     await _change_pair(control, swap)

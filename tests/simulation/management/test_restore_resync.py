@@ -11,12 +11,23 @@ from unittest.mock import patch
 import pytest
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.states import PairState
 from target.backup.data_path.transfer import download
 from target.backup.restore import point_source
 from target.replication.data_path.comparison import copy_differences
 from target.replication.resync import copy_task
+from target.replication.resync.resync import Resync
 from tests.simulation.management.cell import OUTAGE_SECONDS, Fault
-from tests.simulation.management.steps import GOOD_DATA, NEW_DATA, SETTLE_SECONDS, Scenario, back_up, fill, has_data
+from tests.simulation.management.steps import (
+    GOOD_DATA,
+    NEW_DATA,
+    SETTLE_SECONDS,
+    Scenario,
+    back_up,
+    fill,
+    has_data,
+    query,
+)
 from tests.simulation.management.world import VAULT, World
 from tests.support.hand_written_sites import BLOCK
 
@@ -108,3 +119,22 @@ def test_abort_leaves_the_acknowledged_writes_at_both_sites(
     simulate: Callable[[Scenario], None], name: str, fault: Fault | None
 ) -> None:
     simulate(partial(abort_with_fault, name, fault))
+
+
+async def restore_at_the_secondary(world: World) -> None:
+    await world.must("volume add app 1M --active-passive")
+    await world.must("snapshot create app one --site paris")
+    await fill(world, "app", NEW_DATA)
+    send_state = Resync._send_state
+
+    async def send_state_late(resync: Resync, epoch: int, state: PairState) -> None:
+        await asyncio.sleep(1)
+        await send_state(resync, epoch, state)
+
+    with patch.object(Resync, "_send_state", send_state_late):
+        result = await query(world, "snapshot restore app one --force", "paris")
+    assert (result["pairs"], result["notes"]) == ({"app": "in sync"}, [])
+
+
+def test_swap_after_a_restore_waits_until_both_sites_are_in_sync(simulate: Callable[[Scenario], None]) -> None:
+    simulate(restore_at_the_secondary)
