@@ -26,6 +26,7 @@ from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import pr_out_cdb
 from tests.support.hand_written_sites import (
     BLOCK,
+    SERIALS,
     ArrayUnderTest,
     HandWrittenSites,
     until_protected,
@@ -239,16 +240,19 @@ async def test_repeating_the_command_after_a_kill_completes_it(arrays: HandWritt
     duration = time.monotonic() - started
     draw = random.Random()
 
-    async def interrupt(command: Coroutine[Any, Any, JsonObject], victim: ArrayUnderTest) -> None:
+    async def interrupt(command: Coroutine[Any, Any, JsonObject], victim: ArrayUnderTest) -> JsonObject:
+        """Kill ``victim`` during ``command``. Return the result, which is empty if the command has failed."""
+        result: JsonObject = {}
         running = asyncio.create_task(command)
         delay = draw.uniform(0, duration)
         await asyncio.sleep(delay)
         await victim.kill()
         with suppress(UserError, SessionError, OSError):
-            await running
+            result = await running
         print(f"killed {victim.site} after {delay:.3f} of {duration:.3f} s")
         await victim.start()
         await until_protected(0, arrays.a, arrays.b)
+        return result
 
     for number in range(KILLS):
         assert (await a.write(0, number, DATA)).status == 0
@@ -258,10 +262,13 @@ async def test_repeating_the_command_after_a_kill_completes_it(arrays: HandWritt
         assert (await a.write(lun, 0, DATA)).status == 0 and (await b.read(lun, 0)).data_in == DATA
         assert (await b.read(0, number)).data_in == DATA
     for name in (f"v{number}" for number in range(KILLS // 2)):
-        await interrupt(remove(draw.choice((a, b)), name, erase=True, force=True), draw.choice((a, b)))
+        first = await interrupt(remove(draw.choice((a, b)), name, erase=True, force=True), draw.choice((a, b)))
         await remove(draw.choice((a, b)), name, erase=True, force=True)
         assert name not in await list_volumes(a) | await list_volumes(b)
-        assert not any(file.stat().st_size for each in (a, b) for file in each.state.glob(f"{name}.img"))
+
+        # If the peer was dead before the command began, the plan has kept its store, and the result says so.
+        keeping = [each for each in (a, b) for file in each.state.glob(f"{name}.img") if file.stat().st_size]
+        assert [f"array {SERIALS[each.site]}" for each in keeping] == list(filter(None, [first.get("absent_site")]))
     at_a = await list_volumes(a)
     at_b = await list_volumes(b)
     assert all((each["lun"], each["wwid"]) == (at_b[name]["lun"], at_b[name]["wwid"]) for name, each in at_a.items())
