@@ -85,7 +85,7 @@ class Backend:
     async def check_handle(self) -> None:
         """Raise MediumFailure if the store is a file or block device whose handle has died."""
         if isinstance(self.store, FileVolume):
-            await self.store.check_handle()
+            await self.store.handle.check()
 
     def decrypt(self, volume: Volume) -> Volume:
         """Return ``volume``, which has this store's data or a snapshot of it, as hosts see it."""

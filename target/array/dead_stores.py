@@ -45,9 +45,9 @@ class DeadStores:
     def get_problem(self, name: str) -> str:
         """Return the reason why the store of a volume is dead and has not been reopened, or ""."""
         volume = self._volumes.get(name)
-        if volume is None or not isinstance(store := volume.store, FileVolume) or not store.death:
+        if volume is None or not isinstance(store := volume.store, FileVolume) or not store.handle.death:
             return ""
-        return self._problems.get(store, f"{store.path}: {store.death}")
+        return self._problems.get(store, f"{store.path}: {store.handle.death}")
 
     async def retry(self) -> None:
         """Find the dead handles, and try once to reopen each. A hung disk delays this only until a timeout."""
@@ -122,16 +122,16 @@ def _refuse(store: FileVolume) -> UserError:
 
 
 def _list_dead(volume: ServedVolume) -> list[FileVolume]:
-    return [file for file in volume.list_files() if file.death]
+    return [file for file in volume.list_files() if file.handle.death]
 
 
 async def _detect(files: Iterable[FileVolume]) -> None:
     """Mark those of ``files`` whose handles have died. They should share a disk. One that hangs is not dead."""
-    if alive := [file for file in files if not file.death]:
+    if alive := [file for file in files if not file.handle.death]:
         with suppress(StoreUnresponsive):
-            deaths = await access_store(alive[0].path, lambda: [file.find_death() for file in alive])
+            deaths = await access_store(alive[0].path, lambda: [file.handle.find_death() for file in alive])
             for file, death in zip(alive, deaths, strict=True):
-                file.note_death(death)
+                file.handle.note_death(death)
 
 
 async def _open_companion(file: FileVolume) -> FileVolume:

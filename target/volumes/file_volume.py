@@ -30,7 +30,6 @@ from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
-from threading import Lock
 from time import monotonic
 from typing import Final, TypeVar
 
@@ -50,7 +49,7 @@ from target.runtime.loop_handoff import Handoff, current_handoff
 from target.runtime.worker_threads import WorkerThreads
 from target.volumes.atomic_write_log import AtomicWriteLog, replay_atomic_write
 from target.volumes.block_device import check_device, device_volume_id, has_write_zeroes, is_block_device
-from target.volumes.dead_handles import find_death, read_death, release_handle
+from target.volumes.dead_handles import FileHandle, read_death
 from target.volumes.file_opening import (
     extend_file,
     file_size,
@@ -92,7 +91,6 @@ _HUNG_SECONDS = 1.0
 """A write that has waited for a worker thread, or run in one, for longer counts as hung."""
 _PAGE_OFFSET_MASK: Final = 4095
 _NO_SPACE_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
-_DEAD: Final = "dead handle"
 
 _FALLOC_FL_KEEP_SIZE = 0x01
 _FALLOC_FL_PUNCH_HOLE = 0x02
@@ -125,9 +123,6 @@ class FileVolume:
         should_flush_early: bool = False,
     ) -> None:
         self._descriptor = descriptor
-        self._descriptor_lock = Lock()  # a release must not hit a number that a close has freed
-        self.death = ""
-        """The error with which the handle has died, or "". All I/O then fails, until :meth:`take_handle`."""
         self.path = path
         self.real_path = path.resolve()
         status = os.fstat(descriptor)
@@ -169,7 +164,7 @@ class FileVolume:
         """The reasons for which no I/O runs on the event loop, such as queued or running calls of fallocate(2).
 
         Those hold a lock that even a read with RWF_NOWAIT needs if it misses the cache, or starts the readahead.
-        ``StalePages`` is a member too, while it has pages to evict, and so is ``_DEAD``.
+        ``StalePages`` is a member too, while it has pages to evict, and so is a dead ``FileHandle``.
         """
         self.is_unmap_proportional = self.is_device
         """True for a device, which may write zeros at any speed, and for a file without holes (``SlowStore``)."""
@@ -178,6 +173,9 @@ class FileVolume:
         self._errors = WriteBackErrors(descriptor)
         self._errors_seen = 0
         self._stale_pages = StalePages(descriptor, self._errors, self._inline_blockers)
+        self.handle = FileHandle(
+            descriptor, path, self._errors, self._workers, self._inline_blockers, self._handle_writeback_errors
+        )
         self.unflushed = UnflushedWrites(self._invalidate_cache)
         """The ranges that are not flushed yet, and those lost to writeback errors.
 
@@ -371,42 +369,12 @@ class FileVolume:
     def is_open(self) -> bool:
         return self._descriptor >= 0
 
-    def find_death(self) -> str:
-        """Return the error that shows the handle to be dead, or "". Blocks."""
-        return find_death(self._descriptor, is_device=self.is_device)
-
-    def note_death(self, death: str) -> None:
-        """Apply a result of :meth:`find_death`. The unflushed writes are lost together with the handle."""
-        if death and self.is_open and not self.death:
-            self.death = death
-            self._inline_blockers.add(_DEAD)
-            log.error("%s: its file system or device is gone (%s); I/O fails until it is reopened", self.path, death)
-            self._lose_unflushed_writes()
-
-    def _lose_unflushed_writes(self) -> None:
-        self._errors.add()
-        self._handle_writeback_errors()
-
-    async def check_handle(self) -> None:
-        """Test the handle, and raise MediumFailure if it is dead."""
-        if not self.death:
-            with suppress(OSError):  # the volume is closed
-                self.note_death(await self._workers.run(self.find_death))
-        self._raise_if_dead()
-
-    def _raise_if_dead(self) -> None:
-        if self.death:
-            raise MediumFailure(f"{self.path}: its file system or device is gone ({self.death})")
-
     def release_now(self) -> None:
         """Close all handles of a dead file. Its atomic write log keeps any record. Blocks; raises OSError."""
         if self._atomic_log is not None:
             self._atomic_log.abandon()
             self._atomic_log = None
-        with self._descriptor_lock:
-            if self.is_open:
-                release_handle(self._descriptor)
-                self._errors.close()
+        self.handle.release_now()
 
     def open_again(self) -> "FileVolume":
         """Open the path of one of the array's own files, which has no lock and no ID. Blocks; raises OSError."""
@@ -414,23 +382,13 @@ class FileVolume:
         return FileVolume(descriptor, self.path, file_size(descriptor), self._block_length, False, True, "")
 
     def take_handle(self, successor: "FileVolume") -> None:
-        """After :meth:`release_now`, continue on the file of ``successor``, with its lock. The caller closes that.
-
-        The descriptor keeps its number, so all objects that have it remain valid.
-        """
-        self._lose_unflushed_writes()  # those that were in flight at the death
-        with self._descriptor_lock:
-            if self.is_open:
-                os.dup2(successor._descriptor, self._descriptor, inheritable=False)
-                self._errors.close()  # the next flush opens a probe of the new file
-
+        """After :meth:`release_now`, continue on the file of ``successor``, with its lock. The caller closes that."""
+        self.handle.take(successor.handle)
         self.real_path = successor.real_path
         self.inode = successor.inode
         self.disk_id = successor.disk_id
         self._extents = FileExtents(self._descriptor, self._block_length)
         self._cache = PageCache(self._descriptor)  # a query of the released handle has turned the old one off
-        self._inline_blockers.discard(_DEAD)
-        self.death = ""
 
     def erase_now(self) -> None:
         """Durably discard the data of a regular file, which must then be closed. Blocks; raises OSError."""
@@ -440,7 +398,7 @@ class FileVolume:
     async def grow(self, size_bytes: int) -> None:
         """Grow the volume, extending the file if necessary. On UserError, the size is unchanged."""
         assert size_bytes > self._size_bytes and not size_bytes % self._block_length
-        if self.death:
+        if self.handle.death:
             raise UserError(f"volume file {self.path}: its file system or device is gone", fix="see pairvol health")
 
         extend = partial(extend_file, self._descriptor, self.path, self._size_bytes, size_bytes)
@@ -655,7 +613,7 @@ class FileVolume:
 
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         """Write atomically and durably: first to the atomic write log, then to the volume."""
-        self._raise_if_dead()
+        self.handle.raise_if_dead()
         if self._atomic_log is None:
             self._atomic_log = AtomicWriteLog(self.real_path, self.disk_id)
         journal = self._atomic_log
@@ -777,17 +735,12 @@ class FileVolume:
             self._atomic_log.close()
         if self._descriptor >= 0:
             self._stale_pages.evict()  # the cache outlives the descriptor
-        with self._descriptor_lock:
-            descriptor = self._descriptor
-            self._descriptor = -1
-        self._errors.close()
-        if descriptor >= 0:
-            with suppress(OSError):  # a dead mount fails even this, and only a flush makes a promise
-                os.close(descriptor)
+        self._descriptor = -1
+        self.handle.close_now()
 
     async def _modify(self, offset_bytes: int, length_bytes: int, work: Callable[[], None]) -> None:
         """Run a write or unmap in a worker thread, and track its range as unflushed."""
-        self._raise_if_dead()  # a write that never begins is not lost
+        self.handle.raise_if_dead()  # a write that never begins is not lost
         unflushed = self.unflushed
         unflushed.record_write(offset_bytes, length_bytes)
         losses = unflushed.loss_count
@@ -815,7 +768,7 @@ class FileVolume:
             finally:
                 self._durable_writes.discard(work)  # here, because the thread outlasts an aborted command
 
-        self._raise_if_dead()
+        self.handle.raise_if_dead()
         unflushed = self.unflushed
         losses = unflushed.loss_count
         unflushed.awaited_durable.append((offset_bytes, length_bytes))
@@ -878,7 +831,7 @@ class FileVolume:
     async def _run_in_thread(self, work: Callable[[], _T], *, writes: bool, threads: WorkerThreads | None = None) -> _T:
         if self._descriptor < 0:
             raise MediumFailure(f"{self.path} is closed")
-        self._raise_if_dead()
+        self.handle.raise_if_dead()
         if self._stale_pages.ranges:
             work = partial(self._stale_pages.evict_and_run, work)
 
@@ -886,8 +839,8 @@ class FileVolume:
             return await (self._workers if threads is None else threads).run(work)
         except (OSError, VolumeError) as error:
             self.unflushed.require_flush()  # a write may be partly applied, and callers test a failed disk with a flush
-            self.note_death(read_death(error))
-            await self.check_handle()
+            self.handle.note_death(read_death(error))
+            await self.handle.check()
             if isinstance(error, VolumeError):
                 raise
             raise _to_volume_error(error, self.path, writes=writes) from error

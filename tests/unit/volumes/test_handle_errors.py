@@ -32,5 +32,5 @@ async def test_only_a_stale_handle_loses_the_unflushed_writes(
         with pytest.raises(VolumeError):
             await (volume.read(0, len(LARGE)) if call == "pread" else volume.write(0, LARGE))
 
-    assert bool(volume.death) is volume.has_lost_writes is is_dead
+    assert bool(volume.handle.death) is volume.has_lost_writes is is_dead
     volume.close_now()

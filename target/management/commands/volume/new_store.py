@@ -50,7 +50,7 @@ async def is_store_intact(store: BackingStore) -> bool:
     """Return True if ``store`` responds, and is still the one at its path."""
     if is_stalled(store) or not isinstance(store, FileVolume):
         return not is_stalled(store)
-    if store.death:
+    if store.handle.death:
         return False
 
     path = store.path
