@@ -73,7 +73,11 @@ async def access_store(
         outcome: Future[_T] = Future()
         result = asyncio.wrap_future(outcome)
         _calls.add(call)
-        threading.Thread(target=_run, args=(call, work, outcome, discard), name="store-access", daemon=True).start()
+        try:
+            threading.Thread(target=_run, args=(call, work, outcome, discard), name="store-access", daemon=True).start()
+        except RuntimeError:  # too many threads; the call would count as hung for ever
+            _calls.discard(call)
+            raise
 
         try:
             await asyncio.wait([result], timeout=timeout_seconds)

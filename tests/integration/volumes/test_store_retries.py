@@ -1,0 +1,34 @@
+"""The poll for dead handles continues despite failures, and the reopening keeps the event loop free."""
+
+import asyncio
+import threading
+from pathlib import Path
+
+import pytest
+
+from target.array.reload import Reloader
+from target.testing.harness.waiting import wait_until
+from target.volumes import store_access
+from target.volumes.file_volume import FileVolume
+from tests.support.snapshot_array import FILE, running
+
+
+async def test_store_is_reopened_after_a_thread_could_not_be_started(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def refuse(thread: threading.Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr("target.array.reload.MIN_RETRY_SECONDS", 0.01)
+    async with running(tmp_path, FILE) as array:
+        store = array.volumes["v"].store
+        assert isinstance(store, FileVolume)
+        retries = asyncio.create_task(Reloader(array, lambda sources: array.config).retry_stores())
+        with monkeypatch.context() as patch:
+            patch.setattr(threading.Thread, "start", refuse)
+            await wait_until(lambda: "can't start new thread; retrying" in caplog.text, what="the failure")
+        assert not store_access._calls
+
+        store.handle.note_death("Stale file handle")
+        await wait_until(lambda: not store.handle.death, what="the reopening")
+        retries.cancel()
