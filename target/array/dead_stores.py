@@ -127,11 +127,18 @@ def _list_dead(volume: ServedVolume) -> list[FileVolume]:
 
 async def _detect(files: Iterable[FileVolume]) -> None:
     """Mark those of ``files`` whose handles have died. They should share a disk. One that hangs is not dead."""
-    if alive := [file for file in files if not file.handle.death]:
+    alive = [file for file in files if not file.handle.death]
+    deaths: list[str] = []
+
+    def find_deaths() -> None:
+        for file in alive:
+            deaths.append(file.handle.find_death())  # noqa: PERF401 (a timeout must keep the results so far)
+
+    if alive:
         with suppress(StoreUnresponsive):
-            deaths = await access_store(alive[0].path, lambda: [file.handle.find_death() for file in alive])
-            for file, death in zip(alive, deaths, strict=True):
-                file.handle.note_death(death)
+            await access_store(alive[0].path, find_deaths)
+    for file, death in zip(alive, deaths, strict=False):
+        file.handle.note_death(death)
 
 
 async def _open_companion(file: FileVolume) -> FileVolume:

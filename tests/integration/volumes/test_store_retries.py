@@ -10,7 +10,8 @@ from target.array.reload import Reloader
 from target.testing.harness.waiting import wait_until
 from target.volumes import store_access
 from target.volumes.file_volume import FileVolume
-from tests.support.snapshot_array import FILE, running
+from target.volumes.store_access import access_store
+from tests.support.snapshot_array import FILE, OTHER, running
 
 
 async def test_store_is_reopened_after_a_thread_could_not_be_started(
@@ -32,3 +33,18 @@ async def test_store_is_reopened_after_a_thread_could_not_be_started(
         store.handle.note_death("Stale file handle")
         await wait_until(lambda: not store.handle.death, what="the reopening")
         retries.cancel()
+
+
+async def test_death_is_noted_although_the_check_of_another_file_hangs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    released = threading.Event()
+    async with running(tmp_path, FILE + OTHER) as array:
+        dead, hung = (array.volumes[name].list_files()[0].handle for name in ("v", "other"))
+        monkeypatch.setattr(access_store, "__defaults__", (0.5,))
+        monkeypatch.setattr(dead, "find_death", lambda: "Stale file handle")
+        monkeypatch.setattr(hung, "find_death", lambda: released.wait() and "")
+
+        await array.volumes.dead_stores.retry()
+        released.set()
+        assert dead.death and not hung.death
