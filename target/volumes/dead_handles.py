@@ -93,7 +93,7 @@ class FileHandle:
         with self._lock:
             if self._descriptor >= 0:
                 os.dup2(successor._descriptor, self._descriptor, inheritable=False)
-                self._errors.close()  # the next flush opens a probe of the new file
+                self._errors.swap_probes(successor._errors)  # opening one could block the event loop
 
         self._inline_blockers.discard(self)
         self.death = ""

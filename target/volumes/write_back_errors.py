@@ -78,6 +78,11 @@ class WriteBackErrors:
             if self._probe_descriptor < 0:
                 self._probe_descriptor = os.open(f"/proc/self/fd/{self._descriptor}", os.O_RDONLY | os.O_CLOEXEC)
 
+    def swap_probes(self, other: "WriteBackErrors") -> None:
+        """Exchange the probes, after the descriptor has been switched to the file of ``other``, which is idle."""
+        with self._lock:
+            self._probe_descriptor, other._probe_descriptor = other._probe_descriptor, self._probe_descriptor
+
     def drain(self) -> None:
         """Count all pending errors now, so that the next flush does not report them. Does not wait for the disk."""
         self._open_probe()

@@ -1,8 +1,10 @@
 """The poll for dead handles continues despite failures, and the reopening keeps the event loop free."""
 
 import asyncio
+import os
 import threading
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -25,8 +27,8 @@ async def test_store_is_reopened_after_a_thread_could_not_be_started(
         store = array.volumes["v"].store
         assert isinstance(store, FileVolume)
         retries = asyncio.create_task(Reloader(array, lambda sources: array.config).retry_stores())
-        with monkeypatch.context() as patch:
-            patch.setattr(threading.Thread, "start", refuse)
+        with monkeypatch.context() as context:
+            context.setattr(threading.Thread, "start", refuse)
             await wait_until(lambda: "can't start new thread; retrying" in caplog.text, what="the failure")
         assert not store_access._calls
 
@@ -48,3 +50,15 @@ async def test_death_is_noted_although_the_check_of_another_file_hangs(
         await array.volumes.dead_stores.retry()
         released.set()
         assert dead.death and not hung.death
+
+
+async def test_acceptance_after_a_reopening_opens_no_file_on_the_event_loop(tmp_path: Path) -> None:
+    async with running(tmp_path, FILE) as array:
+        store = array.volumes["v"].list_files()[0]
+        store.handle.note_death("Stale file handle")
+        await array.volumes.dead_stores.retry()
+        assert not store.handle.death
+
+        with patch.object(os, "open", wraps=os.open) as opening:
+            store.clear_lost_writes()
+        opening.assert_not_called()
