@@ -21,6 +21,7 @@ from target.array.served_volume import ServedVolume
 from target.array.store_identity import OPEN_TIMEOUT_SECONDS, StoreIdentity
 from target.configuration.volumes import VolumeConfig
 from target.runtime.background_tasks import gather_all
+from target.snapshots.snapshot_table import SnapshotTable
 from target.state.store_verdict import IdMatch
 from target.volumes.file_volume import FileVolume
 from target.volumes.store_access import StoreUnresponsive, access_store
@@ -35,10 +36,12 @@ class DeadStores:
         self,
         volumes: Mapping[str, ServedVolume],
         usage: DiskUsage,
+        snapshots: SnapshotTable,
         make_identity: Callable[[VolumeConfig], StoreIdentity],
     ) -> None:
         self._volumes = volumes
         self._usage = usage
+        self._snapshots = snapshots
         self._make_identity = make_identity
         self._problems: dict[FileVolume, str] = {}
 
@@ -76,7 +79,8 @@ class DeadStores:
         async with AsyncExitStack() as closing:
             successors = {}
             for file in dead:
-                successors[file] = await (self._open_store(volume, store) if file is store else _open_companion(file))
+                open_file = self._open_store if file is store else self._open_companion
+                successors[file] = await open_file(volume, file)
                 closing.push_async_callback(_close, successors[file])
                 if successors[file].size_bytes < file.size_bytes:
                     raise UserError(f"{file.path} has been truncated", fix="put the original back")
@@ -116,6 +120,24 @@ class DeadStores:
             raise _refuse(store)
         return successor
 
+    async def _open_companion(self, volume: ServedVolume, file: FileVolume) -> FileVolume:
+        """Open a side file or a region map again. Its name identifies it, as at a start.
+
+        Raises UserError or OSError.
+        """
+        try:
+            return await access_store(file.path, file.open_again, OPEN_TIMEOUT_SECONDS, discard=FileVolume.close_now)
+        except FileNotFoundError:
+            # As at a start, only the operator gives up snapshots, because the file may yet return.
+            for record in self._snapshots.list_records(volume=volume.name):
+                if volume.side_files is not None and volume.side_files.get_path(record.number) == file.path:
+                    raise UserError(
+                        f"the side file {file.path} is missing (if it is lost, delete the snapshots up to"
+                        f" {record.name}, oldest first)",
+                        fix="put it back",
+                    ) from None
+            raise
+
 
 def _refuse(store: FileVolume) -> UserError:
     return UserError(f"{store.path} is another store, or has older or other data", fix="put the original back")
@@ -139,11 +161,6 @@ async def _detect(files: Iterable[FileVolume]) -> None:
             await access_store(alive[0].path, find_deaths)
     for file, death in zip(alive, deaths, strict=False):
         file.handle.note_death(death)
-
-
-async def _open_companion(file: FileVolume) -> FileVolume:
-    """Open a side file or a region map again. Its name identifies it, as at a start. Raises UserError or OSError."""
-    return await access_store(file.path, file.open_again, OPEN_TIMEOUT_SECONDS, discard=FileVolume.close_now)
 
 
 async def _close(file: FileVolume) -> None:

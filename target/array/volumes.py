@@ -101,14 +101,14 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         self.point_restores = storage.point_restores
 
         self.usage = DiskUsage(self._served)
-        self.dead_stores = DeadStores(
-            self._served, self.usage, lambda each: self.make_store_identity(each, self.config)
-        )
         self.stamps = StoreStamps(self._served)
         tasks = BackgroundTasks("volumes")
         self.snapshot_services = SnapshotServices(self._served, self.units, visible_units, storage, server, tasks)
         self.snapshots = self.snapshot_services.snapshots
         self.exports = self.snapshot_services.exports
+        self.dead_stores = DeadStores(
+            self._served, self.usage, self.snapshots.table, lambda each: self.make_store_identity(each, self.config)
+        )
 
         self.copy_throttle = make_throttle(config.copy_rate)
         self.pacer = Pacer(server.host_load, time.monotonic, asyncio.sleep, config.copy_priority)

@@ -108,6 +108,10 @@ class SideFileDirectory:
         """Return the open side files."""
         return [file for file in self._files if file.is_open]
 
+    def get_path(self, number: int) -> Path:
+        """Return the path of the side file of a snapshot, or of its overlay if ``number`` is negative."""
+        return self.directory / f"{self._owner}.{abs(number)}{'.overlay' if number < 0 else ''}"
+
     def on_reopened(self, files: Collection[FileVolume]) -> None:
         """Continue with those of ``files`` that are side files, whose handles had died.
 
@@ -169,7 +173,7 @@ class SideFileDirectory:
                 is_expected = is_lasting and not os.path.exists(self._tombstone(number))
                 if is_expected or not isinstance(error, FileNotFoundError):
                     self.close_unclaimed()
-                    problem = f"the side file {self._path(number)} is unavailable: {error.strerror}"
+                    problem = f"the side file {self.get_path(number)} is unavailable: {error.strerror}"
                     raise SnapshotsUnavailable(problem, dependent) from None
 
     def _set_aside_deleted(self, known: Collection[int]) -> None:
@@ -179,11 +183,11 @@ class SideFileDirectory:
         """
         for number in [each for each in self._found if 0 < each <= self._last_deleted and each not in known]:
             self._found.remove(number)
-            self._obsolete.append(self._path(number))
+            self._obsolete.append(self.get_path(number))
 
     def _open_early(self, number: int, length_bytes: int) -> None:
         """Open a file for :meth:`open`, and check that its first ``length_bytes`` can be read. Blocks."""
-        descriptor = os.open(self._path(number), _OPEN_FLAGS)
+        descriptor = os.open(self.get_path(number), _OPEN_FLAGS)
         self._unclaimed[number] = self._make_volume(descriptor, number)
         os.pread(descriptor, length_bytes, 0)
         if number not in self._found:  # the directory could not be listed
@@ -214,7 +218,7 @@ class SideFileDirectory:
 
     async def open(self, number: int) -> Volume:
         if (file := self._unclaimed.pop(number, None)) is None:
-            file = await self._run(lambda: self._make_volume(os.open(self._path(number), _OPEN_FLAGS), number))
+            file = await self._run(lambda: self._make_volume(os.open(self.get_path(number), _OPEN_FLAGS), number))
         self._files.add(file)
         return file
 
@@ -291,12 +295,9 @@ class SideFileDirectory:
 
     # The following methods block.
 
-    def _path(self, number: int) -> Path:
-        return self.directory / f"{self._owner}.{abs(number)}{'.overlay' if number < 0 else ''}"
-
     def _tombstone(self, number: int) -> Path:
         """Return the name of a discarded file, which stays, empty, until the catalog has recorded the loss."""
-        return Path(f"{self._path(number)}.discarded")
+        return Path(f"{self.get_path(number)}.discarded")
 
     def _find_existing(self) -> Path:
         return next(filter(os.path.lexists, (self.directory, *self.directory.parents)))
@@ -314,10 +315,10 @@ class SideFileDirectory:
                 directory.mkdir(0o700, exist_ok=True)
                 sync_parent_directory(directory)
 
-        descriptor = os.open(self._path(number), _OPEN_FLAGS | os.O_CREAT | os.O_TRUNC, 0o600)
+        descriptor = os.open(self.get_path(number), _OPEN_FLAGS | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             os.ftruncate(descriptor, size_bytes)
-            sync_parent_directory(self._path(number))
+            sync_parent_directory(self.get_path(number))
         except OSError:
             os.close(descriptor)
             raise
@@ -326,18 +327,18 @@ class SideFileDirectory:
     def _make_volume(self, descriptor: int, number: int) -> FileVolume:
         status = os.fstat(descriptor)
         self.device = status.st_dev
-        return FileVolume(descriptor, self._path(number), status.st_size, _BLOCK_LENGTH, False, True, "")
+        return FileVolume(descriptor, self.get_path(number), status.st_size, _BLOCK_LENGTH, False, True, "")
 
     def _delete(self, number: int) -> None:
-        _delete_file(self._path(number))
+        _delete_file(self.get_path(number))
         _delete_file(self._tombstone(number))
 
     def _discard(self, number: int) -> None:
         with self._deletion_lock:
             try:
-                self._path(number).rename(tombstone := self._tombstone(number))
+                self.get_path(number).rename(tombstone := self._tombstone(number))
             except OSError:  # it is absent, or the file system is too full even for that
-                _delete_file(self._path(number))
+                _delete_file(self.get_path(number))
             else:
                 sync_parent_directory(tombstone)
                 with open(os.open(tombstone, _OPEN_FLAGS), "rb") as file:

@@ -395,3 +395,23 @@ async def test_write_protected_volume_does_not_adopt_another_file(site: ManagedS
 
     await wait_until(lambda: "is another store" in site.log, within=30, what="the refusal")
     assert os.listxattr(file) == []
+
+
+async def test_lost_side_file_costs_only_the_snapshots_that_need_it(site: ManagedSite, server: FileServer) -> None:
+    session = await add_local(site, server.path)
+    for snapshot, lba in ("lost", 0), ("newer", FAR_LBA):
+        await site.manage("snapshot create", name="db", snapshot=snapshot)
+        assert await send(session, write_cdb(lba, 8, fua=True), NEW) == 0
+
+    await server.crash()
+    sorted(server.exported.glob("db.img.*/*"))[1].unlink()
+    await server.start()
+    await wait_for_health(site, has_finding(Kind.DISK_FAILED, "delete the snapshots up to lost,"), within=30)
+    for snapshot in "before", "lost":
+        await site.manage("snapshot delete", name="db", snapshot=snapshot, force=True)
+
+    await wait_for_health(site, is_healthy, within=30)
+    await session.logout()
+    await site.manage("snapshot restore", name="db", snapshot="newer", force=True)
+    data = (server.exported / "db.img").read_bytes()
+    assert data.startswith(NEW) and data.startswith(OLD, FAR_LBA * 512)
