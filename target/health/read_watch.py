@@ -20,6 +20,7 @@ from target.api.site_facts import ReadFailure
 from target.array.served_volume import ServedVolume
 from target.runtime.background_tasks import BackgroundTasks
 from target.volumes.file_system import PAGE_BYTES
+from target.volumes.file_volume import FileVolume
 
 log = logging.getLogger("pairvol.array")
 
@@ -125,7 +126,7 @@ async def _is_mostly_unreadable(store: Volume, bad_offset_bytes: int) -> bool:
     except MediumFailure:  # even the file system's metadata is unreadable
         return True
 
-    # Prefer places with data, because the read of a hole succeeds without the disk.
+    # Prefer places with data, because the read of a hole or of an unwritten extent succeeds without the disk.
     def select_pages(offsets: Iterable[int]) -> set[int]:
         return {offset & -PAGE_BYTES for offset in offsets if abs(offset - bad_offset_bytes) >= REGION_BYTES}
 
@@ -136,14 +137,13 @@ async def _is_mostly_unreadable(store: Volume, bad_offset_bytes: int) -> bool:
 
 async def _find_data(store: Volume, parts: range) -> list[int]:
     """Return the offsets of the first and the last data in each part of a file. Other stores are not searched."""
-    if not isinstance(store, ScannableVolume):
+    if not isinstance(store, FileVolume):
         return []
 
     offsets: list[int] = []
     for start in parts:
-        extents = await store.block_status(start, min(parts.step, store.size_bytes - start))
-        if mapped := [each for each in extents if each.is_mapped]:
-            offsets += mapped[0].offset_bytes, mapped[-1].offset_bytes + mapped[-1].length_bytes - 1
+        if written := await store.list_written(start, min(start + parts.step, store.size_bytes)):
+            offsets += written[0][0], written[-1][1] - 1
     return offsets
 
 

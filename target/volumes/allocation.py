@@ -1,4 +1,4 @@
-"""Preallocation of those parts of a file that have no disk space yet. [IO]
+"""The extents of a file on its disk, and the preallocation of those parts that have none yet. [IO]
 
 XFS refuses fallocate(2) unless it has free space for the range, even if the range is allocated already. Only the gaps
 between the extents of the file are therefore allocated. FIEMAP finds them. SEEK_HOLE cannot, because it also reports
@@ -16,7 +16,8 @@ from target.volumes.file_system import count_allocated_bytes
 
 _FS_IOC_FIEMAP: Final = 0xC020660B
 _FIEMAP: Final = struct.Struct("=QQIII4x")  # linux/fiemap.h: start, length, flags, mapped_extents, extent_count
-_FIEMAP_EXTENT: Final = struct.Struct("=Q8xQ32x")  # logical, length
+_FIEMAP_EXTENT: Final = struct.Struct("=Q8xQ16xI12x")  # logical, length, flags
+_FIEMAP_EXTENT_UNWRITTEN: Final = 0x800
 _EXTENTS_PER_CALL = 512
 
 
@@ -39,11 +40,23 @@ def allocate_missing(descriptor: int, start: int, end: int) -> None:
         os.posix_fallocate(descriptor, offset, length)
 
 
+def find_written(descriptor: int, start: int, end: int) -> list[tuple[int, int]]:
+    """Return the start and end of the first parts of a byte range that have data on the disk. Blocks; raises OSError.
+
+    SEEK_DATA would also report an unwritten extent, once a read has put its zeros into the page cache.
+    """
+    return [
+        (max(offset, start), min(offset + length, end))
+        for offset, length, flags in _read_extents(descriptor, start, end)
+        if not flags & _FIEMAP_EXTENT_UNWRITTEN
+    ]
+
+
 def _find_holes(descriptor: int, start: int, end: int) -> Iterator[tuple[int, int]]:
     """Yield the offset and length of each part of a byte range that is in no extent. Raises OSError."""
     position = start
     while position < end and (extents := _read_extents(descriptor, position, end)):
-        for offset, length in extents:
+        for offset, length, _ in extents:
             if offset > position:
                 yield position, offset - position
             position = offset + length
@@ -52,8 +65,8 @@ def _find_holes(descriptor: int, start: int, end: int) -> Iterator[tuple[int, in
         yield position, end - position
 
 
-def _read_extents(descriptor: int, start: int, end: int) -> list[tuple[int, int]]:
-    """Return the offset and length of the first extents that overlap a byte range. Raises OSError."""
+def _read_extents(descriptor: int, start: int, end: int) -> list[tuple[int, int, int]]:
+    """Return the offset, length and flags of the first extents that overlap a byte range. Raises OSError."""
     buffer = bytearray(_FIEMAP.size + _EXTENTS_PER_CALL * _FIEMAP_EXTENT.size)
     _FIEMAP.pack_into(buffer, 0, start, end - start, 0, 0, _EXTENTS_PER_CALL)
     fcntl.ioctl(descriptor, _FS_IOC_FIEMAP, buffer)

@@ -47,6 +47,7 @@ from storage_model.volume import (
 )
 from target.runtime.loop_handoff import Handoff, current_handoff
 from target.runtime.worker_threads import WorkerThreads
+from target.volumes.allocation import find_written
 from target.volumes.atomic_write_log import AtomicWriteLog, replay_atomic_write
 from target.volumes.block_device import check_device, device_volume_id, has_write_zeroes, is_block_device
 from target.volumes.dead_handles import FileHandle, read_death
@@ -712,6 +713,18 @@ class FileVolume:
 
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
         return await self._run_in_thread(lambda: self._extents.query(offset_bytes, length_bytes), writes=False)
+
+    async def list_written(self, start: int, end: int) -> list[tuple[int, int]]:
+        """Return the start and end of the first parts of a byte range whose reads need the disk."""
+
+        def find() -> list[tuple[int, int]]:
+            try:
+                return find_written(self._descriptor, start, end)
+            except OSError:  # no FIEMAP, as on a device or on NFS
+                mapped = [each for each in self._extents.query(start, end - start) if each.is_mapped]
+                return [(each.offset_bytes, each.offset_bytes + each.length_bytes) for each in mapped]
+
+        return await self._run_in_thread(find, writes=False)
 
     async def close(self) -> None:
         """Wait for I/O in flight, flush, and close the file. Idempotent."""
