@@ -942,8 +942,8 @@ class FileVolume:
                 self._fallocate(self._unmap_mode, offset_bytes, length_bytes)
                 return
             except OSError as error:
-                if self.is_device:
-                    pass  # any failure has dropped the range's unflushed writes, so older data must not reappear
+                if self.is_device or error.errno == errno.EIO:
+                    pass  # the failure can drop the range's unflushed writes, so older data must not reappear
                 elif error.errno in (errno.EOPNOTSUPP, errno.ENOSYS):
                     self._can_unmap = False
                     self.is_unmap_proportional = True

@@ -1,5 +1,6 @@
 """FileVolume: data, holes, locking and error messages."""
 
+import ctypes
 import errno
 import os
 import re
@@ -226,6 +227,17 @@ async def test_written_zeros_replace_data_and_take_space(tmp_path, monkeypatch, 
     await volume.unmap(0, 4 * SIZE)
     assert (os.stat(volume.path).st_blocks * 512 < SIZE) is is_thin
     await volume.close()
+
+
+async def test_punch_that_fails_with_an_io_error_is_replaced_by_zeros(volume, monkeypatch):
+    """The file system may already have dropped the unflushed writes of the range."""
+    await volume.write(0, b"x" * 8192)
+    monkeypatch.setattr("target.volumes.file_volume._LIBC", SimpleNamespace(fallocate=lambda *_: -1))
+    monkeypatch.setattr(ctypes, "get_errno", lambda: errno.EIO)
+    await volume.unmap(0, 4096)
+    monkeypatch.undo()
+    await volume.flush()
+    assert await volume.read(0, 8192) == bytes(4096) + b"x" * 4096
 
 
 async def test_long_run_of_zeros_is_not_written_as_data(tmp_path, monkeypatch):
