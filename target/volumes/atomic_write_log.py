@@ -22,6 +22,7 @@ from zlib import crc32
 from storage_model.errors import UserError, fix_for_file
 from storage_model.volume import Buffer, MediumFailure, Volume
 from target.runtime.worker_threads import WorkerThreads
+from target.volumes.allocation import allocate_missing
 from target.volumes.companion_files import ATOMIC_LOG_SUFFIX, SIDE_DIRECTORY_SUFFIX
 from target.volumes.file_system import evicting_on_error, sync_parent_directory, write_durably
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
@@ -63,7 +64,12 @@ class AtomicWriteLog:
     def write(self, volume: int, offset_bytes: int, data: Buffer) -> None:
         """Log the write, then apply it durably. On OSError the old data is restored. Runs in ``thread``."""
         before = _read_exactly(volume, offset_bytes, len(data))
-        os.posix_fallocate(volume, offset_bytes, len(data))  # detect ENOSPC before modifying any data
+
+        # Detect ENOSPC before modifying any data.
+        try:
+            os.posix_fallocate(volume, offset_bytes, len(data))
+        except OSError:  # a full XFS also refuses a range that is allocated already
+            allocate_missing(volume, offset_bytes, offset_bytes + len(data))
 
         if self._descriptor < 0:
             # The first write creates the log: beside the volume if permitted, or else in the volume's side directory.

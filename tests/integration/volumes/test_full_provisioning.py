@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -93,4 +94,17 @@ async def test_volume_whose_holes_do_not_fit_is_served_with_a_warning(
 
     await volume.write(MIB, b"x" * PAGE, fua=True)
     await volume.grow(SIZE + MIB)
+    await volume.close()
+
+
+async def test_atomic_write_needs_no_space_for_its_allocated_range(path: Path) -> None:
+    volume = FileVolume.open(path, SIZE, is_thin=False)
+    await volume.write_atomic(0, b"o" * 16 * PAGE)  # creates the log
+    leave_free(path, MIB)
+    with path.with_name("rest").open("wb") as rest, suppress(OSError):
+        for offset in range(0, SIZE, PAGE):
+            os.posix_fallocate(rest.fileno(), offset, PAGE)
+
+    await volume.write_atomic(0, b"n" * 16 * PAGE)
+    assert await volume.read(0, 16 * PAGE) == b"n" * 16 * PAGE
     await volume.close()

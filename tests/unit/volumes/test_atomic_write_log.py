@@ -181,13 +181,15 @@ async def test_a_full_disk_is_noticed_before_anything_changes(path, monkeypatch)
         raise OSError(errno.ENOSPC, "full")
 
     volume = open_volume(path)
+    await volume.unmap(4096, 4096)  # only a hole needs space
+    before = path.read_bytes()
     with monkeypatch.context() as patch:
         patch.setattr(os, "posix_fallocate", full)
         with pytest.raises(SpaceExhausted):
             await volume.write_atomic(OFFSET, NEW)
     assert not log_path(path).exists()
     await volume.close()
-    assert await contents(path) == image_with(OLD)
+    assert await contents(path) == before
 
 
 async def test_a_log_that_cannot_be_cleared_is_removed(path, monkeypatch):
