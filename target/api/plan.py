@@ -41,6 +41,14 @@ def format_accept(kind: LossKind, name: str) -> str:
     return format_command("--accept {}", f"{kind.value}:{name}")
 
 
+def name_omitted_member(group: str, volume: str) -> str:
+    """Return the object of the loss from a restore in ``group`` that leaves ``volume`` as it is.
+
+    Every restore of the group confirms the group alone, and ``GROUP/NAME`` is a snapshot or a recovery point.
+    """
+    return f"{group}+{volume}"
+
+
 @dataclass(frozen=True, slots=True)
 class Consent:
     """The losses that the operator accepts: those that ``confirmations`` name or, if ``is_forced``, all."""

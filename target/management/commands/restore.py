@@ -17,7 +17,7 @@ from storage_model.shell import format_command
 from storage_model.snapshot import RestoreSize, describe_lost_regions, describe_suspicion
 from target.api.commands.hosts import list_replacement_steps
 from target.api.commands.snapshot import SNAPSHOT_RESTORE, RestoreRequest, RestoreResult, SnapshotInfo
-from target.api.plan import Loss, LossKind, Plan, SpaceNeed
+from target.api.plan import Loss, LossKind, Plan, SpaceNeed, name_omitted_member
 from target.array.array import Array
 from target.array.restore_pairs import SETTLE_SECONDS, RestoredPairs
 from target.array.restore_sources import RestoreSource, RestoreSubject, SnapshotSource
@@ -248,10 +248,9 @@ def _list_torn_groups(groups: Groups, restored: Collection[str]) -> Iterator[Los
         if len(others) == len(group.members):
             continue
 
-        # The object is not the group alone, because every restore of the group has that confirmation.
         for name in others:
             text = f"group {group.name} is no longer consistent, because the data of {name} stays newer"
-            yield Loss(LossKind.DATA, f"{group.name}/{name}", text)
+            yield Loss(LossKind.DATA, name_omitted_member(group.name, name), text)
 
 
 def count_growth(volume: ServedVolume, size: RestoreSize) -> int:
