@@ -10,7 +10,7 @@ from storage_model.protocol.pair_status import HostService, ImageState, PairStat
 from target.api.advice import TAKEOVER, Fix, advise
 from target.api.commands.hosts import advise_reattach
 from target.api.health_report import DELETED_FILE_FIX, Finding, Kind, Level
-from target.api.plan import Loss, LossKind
+from target.api.plan import Loss, LossKind, name_omitted_member
 from target.api.schedule_status import ScheduleKind
 from target.api.site_facts import CauseKind, DiskState, ReadFailure, Service, VolumeFacts
 from target.health.findings.volume_view import VolumeView
@@ -124,6 +124,13 @@ def _suggest_restore(view: VolumeView, site: str, volume: VolumeFacts) -> Iterat
     if volume.has_snapshots:
         condition += ", with the snapshots"
         restore = restore.accepting(LossKind.SNAPSHOTS, name)
+
+    # A volume that has the name of its group is restored together with that group.
+    others = [each.name for each in view.local.volumes if each.group == volume.group and each.name != view.volume.name]
+    if volume.group not in ("", name) and others:
+        condition += f", and the rest of group {volume.group} may keep newer data"
+        for member in others:
+            restore = restore.accepting(LossKind.DATA, name_omitted_member(volume.group, member))
     yield Fix.of(f"{condition}, to restore the newest recovery point to a new store, at {site}", restore)
 
 

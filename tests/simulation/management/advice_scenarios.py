@@ -363,6 +363,20 @@ async def advice_confirms_the_loss_of_writes_only_once_there_are_some(world: Wor
 
 
 @scenario
+async def advised_restore_of_one_volume_of_a_group_runs_as_printed(world: World) -> None:
+    berlin = world.sites["berlin"]
+    for name in "tables", "wal":
+        await world.must(f"volume add {name} 1M --local --group shop")
+    await back_up(world, "shop", "tables", "wal")
+    await berlin.stop()
+    (berlin.disk.root / "wal.img").unlink()
+    await berlin.start_and_wait()
+
+    await world.must(await find_advice(world, "backup restore wal"))
+    assert await has_data(world, "wal", GOOD_DATA) and await has_data(world, "tables", BAD_DATA)
+
+
+@scenario
 async def advised_restore_of_a_local_volume_is_refused_once_its_store_is_back(world: World) -> None:
     berlin = world.sites["berlin"]
     store = berlin.disk.root / "solo.img"
