@@ -10,6 +10,7 @@ The volume stays in service throughout, so its LU keeps its sessions and reserva
 """
 
 import logging
+import math
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import partial
@@ -28,6 +29,9 @@ from target.volumes.store_access import StoreUnresponsive, access_store
 
 log = logging.getLogger("pairvol.array")
 
+MAX_POLLED_FILES = 16
+"""The stores of one disk that a poll checks. They take turns, because they almost always die together."""
+
 
 class DeadStores:
     """The dead stores among the open ``volumes``, which is a live view by name."""
@@ -44,6 +48,7 @@ class DeadStores:
         self._snapshots = snapshots
         self._make_identity = make_identity
         self._problems: dict[FileVolume, str] = {}
+        self._turn = 0
 
     def get_problem(self, name: str) -> str:
         """Return the reason why the store of a volume is dead and has not been reopened, or ""."""
@@ -54,7 +59,8 @@ class DeadStores:
 
     async def retry(self) -> None:
         """Find the dead handles, and try once to reopen each. A hung disk delays this only until a timeout."""
-        await gather_all(_detect(list(stores.values())) for stores in self._usage.group_files_by_disk().values())
+        self._turn += 1
+        await gather_all(self._poll(list(stores.values())) for stores in self._usage.group_files_by_disk().values())
 
         before = self._problems
         problems = {}
@@ -68,6 +74,13 @@ class DeadStores:
                 if problem != before.get(store):
                     log.error("volume %s: cannot be reopened: %s; retrying", volume.name, problem)
         self._problems = problems
+
+    async def _poll(self, stores: list[FileVolume]) -> None:
+        """Check some of the ``stores`` of one disk, and all of them if any is dead."""
+        step = math.ceil(len(stores) / MAX_POLLED_FILES)
+        await _detect(stores[self._turn % step :: step])
+        if step > 1 and any(store.handle.death for store in stores):
+            await _detect(stores)
 
     async def _reopen(self, volume: ServedVolume, store: FileVolume) -> None:
         """Reopen all dead files of a volume, or none. Raises UserError, VolumeError or OSError."""
