@@ -127,10 +127,16 @@ class PointSource(UnfinishedPoint, RemoteSource):
         await self._stored.save({name: replace(records[name], marker_offset_bytes=offsets[name]) for name in records})
 
     async def _take_snapshot(self) -> None:
+        """Take the ordered snapshot, unless an earlier attempt has completed it. Raises UserError or VolumeError."""
         order = self._order
         names = order.snapshot_volumes
+        if not names:
+            return
+
+        # A failed attempt leaves a record of the same name, which keeps no data, until its deletion has ended.
         snapshots = self._volumes.snapshots
-        if names and not any(each.name == order.snapshot for each in snapshots.table.list_records(volume=names[0])):
+        usable = [each.name for each in snapshots.table.list_records(volume=names[0]) if each.is_usable]
+        if order.snapshot not in usable:
             scope = order.record.scope.partition("@")[0]  # without the vault's name for the source
             await snapshots.create(names, scope, order.snapshot, SnapshotKind.USER)
             await self._volumes.stamps.stamp(names)

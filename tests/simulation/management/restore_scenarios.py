@@ -29,7 +29,9 @@ from target.management.execution import space
 from target.management.execution.scheduled_job import REFRESH_SECONDS
 from target.management.setup.commands import SiteOptions
 from target.replication.replica import record_changes
+from target.snapshots.chain import SnapshotChain
 from target.snapshots.rollback import SnapshotRollback
+from target.snapshots.snapshot_table import SnapshotTable
 from target.volumes.file_system import PageCache
 from target.volumes.file_volume import FileVolume
 from tests.simulation.management.invocations import NODE
@@ -661,6 +663,25 @@ async def resumed_restore_waits_for_space_instead_of_losing_snapshots(world: Wor
     await asyncio.sleep(SETTLE_SECONDS)
     assert await has_data(world, "solo", GOOD_DATA)
     assert sorted(await list_snapshots(world)) == ["before-restore", "mine"]
+
+
+@scenario
+async def resumed_restore_takes_the_snapshot_again_while_the_failed_one_is_being_removed(world: World) -> None:
+    async def crash(*arguments: object) -> None:
+        world.loop.call_soon(world.sites["berlin"].freeze(loses_power=False), context=Context())
+        await asyncio.sleep(START_SECONDS)
+
+    await back_up(world, "solo")
+    with patch.object(SnapshotTable, "change_state", crash):  # the snapshot stays in CREATING
+        assert (await world.pairvol("backup restore solo latest --force")).status
+
+    with patch.object(SnapshotChain, "remove", side_effect=MediumFailure("the disk is busy")):
+        world.sites["berlin"].start()
+        await asyncio.sleep(SETTLE_SECONDS)
+    assert await has_data(world, "solo", GOOD_DATA)
+
+    await world.must("snapshot restore solo before-restore --force")
+    assert await has_data(world, "solo", BAD_DATA)
 
 
 @scenario
