@@ -632,8 +632,7 @@ class HealthMonitor:
         return volume.pending is None and not is_shared and volume.emulate is None
 
     def _assess_disk(self, name: str, volume: ServedVolume | None) -> DiskState:
-        control = None if volume is None else volume.control
-        if control is not None and (control.replica.watched_disk.is_stalled or control.pair.s_vol.is_stalled):
+        if volume is not None and volume.is_declared_stalled:
             return DiskState.STALLED
         if volume is not None and _has_lost_writes(volume):
             return DiskState.FAILED

@@ -224,6 +224,41 @@ async def test_stalled_disk_is_replaced_while_its_io_hangs(
         assert bytes((await a.read(0, 7, 3)).data_in) == 3 * RECORD and "Traceback" not in a.log + b.log
 
 
+@pytest.fixture
+async def on_disk(disk: Path, tmp_path: Path) -> AsyncIterator[HandWrittenSites]:
+    """Like ``managed``, with the replica of array b on ``disk``."""
+    (state := tmp_path / "state-b").mkdir()
+    (disk / "data.vol").write_bytes(bytes(4 << 20))
+    (state / "data.vol").symlink_to(disk / "data.vol")
+    async with PairOfManagedVolumes(tmp_path, PairSpec("data")) as arrays:
+        await arrays.mirroring()
+        yield arrays
+
+
+async def snapshot_at_b(at: ArrayUnderTest, verb: str, snapshot: str) -> JsonObject:
+    return await manage(at.state, f"snapshot {verb}", name="data", snapshot=snapshot, site=SERIALS["b"], force=True)
+
+
+@pytest.mark.slow
+async def test_commands_refuse_a_disk_that_replication_has_declared_stalled(
+    on_disk: HandWrittenSites, disk: Path, require_tool: Callable[[str], str]
+) -> None:
+    a = on_disk.a
+
+    # A snapshot renews the content samples. A write to a sample then hangs at the file's attributes, not at its data.
+    await write(a, 0, 7, RECORD)
+    await snapshot_at_b(a, "create", "old")
+    await snapshot_at_b(a, "delete", "old")
+
+    with frozen(require_tool("fsfreeze"), disk):
+        async with asyncio.timeout(30):
+            await write(a, 0, 7, bytes(BLOCK))
+            with pytest.raises(UserError, match="disk I/O is stalled"):
+                await snapshot_at_b(a, "create", "nightly")
+            with pytest.raises(UserError, match="first run pairvol volume move"):
+                await manage(a.state, "volume remove", name="data", force=True)
+
+
 @pytest.mark.slow
 async def test_disk_that_hangs_during_a_restore_is_replaced(
     disk: Path, tmp_path: Path, require_tool: Callable[[str], str]
