@@ -7,12 +7,13 @@ crash; the array must continue or end the restore of each snapshot that is still
 """
 
 import logging
-from asyncio import Lock, Task, create_task, gather, shield
+from asyncio import CancelledError, Lock, Task, create_task, current_task, gather, shield
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, ExitStack, suppress
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 from storage_model.errors import UserError
 from storage_model.snapshot import (
@@ -78,6 +79,7 @@ class ArraySnapshots:
         """The attached volumes, by name."""
 
         self._creation_locks: defaultdict[str, Lock] = defaultdict(Lock)  # by volume name
+        self._creations: dict[Task[Any], Sequence[str]] = {}  # the volumes for which each task waits in `create`
         self._preparing: set[int] = set()  # the snapshots that are not active yet
         self._deletions: dict[tuple[int, str], Task[None]] = {}
         self._verified: set[str] = set()  # the volumes whose backing stores are known to match their snapshots
@@ -154,6 +156,7 @@ class ArraySnapshots:
         volume = self.volumes[name] = SnapshotVolume(
             backing, chain, has_atomic_writes=has_atomic_writes, is_writing_now=is_writing_now
         )
+        self._abort_creations(name)
 
         # Finish the deletions that a crash has interrupted. An interrupted creation or transfer is not resumed.
         for record in self.table.list_records(volume=name):
@@ -167,6 +170,7 @@ class ArraySnapshots:
         await self._stop_deletions(name)
         if name in self.volumes:
             volume = self.volumes.pop(name)
+            self._abort_creations(name)
             self._on_changed()
             await volume.chain.close()
 
@@ -175,6 +179,27 @@ class ArraySnapshots:
         for task in deletions:
             task.cancel()
         await gather(*deletions, return_exceptions=True)
+
+    def _abort_creations(self, name: str) -> None:
+        """End the creations that use the former filter of a volume. Its disk may hang, and they exclude later ones."""
+        for task in [task for task, volumes in self._creations.items() if name in volumes]:
+            del self._creations[task]
+            task.cancel()
+
+    @contextmanager
+    def _abortable(self, volumes: Sequence[str]) -> Iterator[None]:
+        """Let :meth:`_abort_creations` end the block, which then raises UserError."""
+        task = current_task()
+        assert task is not None
+        self._creations[task] = volumes
+        try:
+            yield
+        except CancelledError:
+            if task in self._creations or task.uncancel():  # the caller has been cancelled
+                raise
+            raise UserError("a store was replaced or closed during the snapshot", fix="repeat the command") from None
+        finally:
+            self._creations.pop(task, None)
 
     async def create(
         self,
@@ -191,6 +216,18 @@ class ArraySnapshots:
         right after that point. For a resync image, the volumes are not flushed, so a power loss can remove unflushed
         writes from it.
         """
+        with self._abortable(volumes):
+            return await self._create(volumes, scope, name, kind, check, on_active)
+
+    async def _create(
+        self,
+        volumes: Sequence[str],
+        scope: str,
+        name: str,
+        kind: SnapshotKind,
+        check: Callable[[], None],
+        on_active: Callable[[int], None],
+    ) -> int:
         # Flush in advance. Otherwise the first copy-before-write operations, for which hosts wait, would compete with a
         # long flush. Even the short-lived snapshot of a transfer needs a flush, to detect lost writes.
         must_flush = kind is not SnapshotKind.RESYNC
@@ -217,8 +254,7 @@ class ArraySnapshots:
                 await _flush_in_turn(filters)
             await self.table.change_state(number, SnapshotState.CREATING, SnapshotState.VALID)
         except BaseException:
-            for record in records:
-                self._start_deletion(record)
+            self.discard(records)
             raise
 
         level = logging.DEBUG if kind is SnapshotKind.TRANSFER else logging.INFO
@@ -473,4 +509,7 @@ def _as_deleted(record: SnapshotRecord) -> SnapshotRecord:
 
 
 async def _wait_without_cancelling(task: Task[None]) -> None:
-    await shield(task)
+    """Wait for a deletion. If a new store or a close stops it, that is no error, because ``attach`` resumes it."""
+    await shield(gather(task, return_exceptions=True))
+    if not task.cancelled():
+        task.result()

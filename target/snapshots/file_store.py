@@ -1,5 +1,6 @@
 """The side files of a volume's snapshots, as sparse files in a directory. [IO]"""
 
+import asyncio
 import errno
 import logging
 import os
@@ -211,10 +212,22 @@ class SideFileDirectory:
         return self._found
 
     async def create(self, number: int, size_bytes: int) -> Volume:
+        created: list[FileVolume] = []
+
+        def close_created() -> None:
+            for file in created:
+                file.close_now()
+
         await self._check_volume()  # otherwise the directory could be created in an empty mount point
-        file = await self._run(partial(self._create, number, size_bytes))
-        self._files.add(file)
-        return file
+        try:
+            await self._run(lambda: created.append(self._create(number, size_bytes)))
+        except asyncio.CancelledError:
+            # The thread still creates the file, and its descriptor would keep the file system from being unmounted.
+            with suppress(OSError):  # the directory is closed
+                _ = self._directory_thread.run(close_created)
+            raise
+        self._files.add(created[0])
+        return created[0]
 
     async def open(self, number: int) -> Volume:
         if (file := self._unclaimed.pop(number, None)) is None:

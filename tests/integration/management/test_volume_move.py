@@ -5,7 +5,7 @@ import os
 import random
 import re
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from pathlib import Path
 
 import pytest
@@ -237,6 +237,47 @@ async def on_disk(disk: Path, tmp_path: Path) -> AsyncIterator[HandWrittenSites]
 
 async def snapshot_at_b(at: ArrayUnderTest, verb: str, snapshot: str) -> JsonObject:
     return await manage(at.state, f"snapshot {verb}", name="data", snapshot=snapshot, site=SERIALS["b"], force=True)
+
+
+async def wait_for_blocked_thread(array: ArrayUnderTest) -> None:
+    """Wait until a thread of ``array`` waits for the thaw of a file system."""
+
+    def is_blocked() -> bool:
+        with suppress(OSError):  # a thread has ended
+            return any("percpu_rwsem_wait" in each.read_text() for each in threads.glob("*/wchan"))
+        return False
+
+    threads = Path(f"/proc/{array.process.pid}/task")
+    await wait_until(is_blocked, what="a blocked thread")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("verb", ["create", "delete"])
+async def test_disk_for_which_a_snapshot_command_waits_is_replaced(
+    verb: str, on_disk: HandWrittenSites, disk: Path, require_tool: Callable[[str], str]
+) -> None:
+    a = on_disk.a
+    b = on_disk.b
+    if verb == "delete":
+        await snapshot_at_b(a, "create", "nightly")
+
+    with frozen(require_tool("fsfreeze"), disk):
+        async with asyncio.timeout(30):
+            waiting = asyncio.create_task(snapshot_at_b(b, verb, "nightly"))
+            await wait_for_blocked_thread(b)
+            assert (await replace(a, b, force=True))["state"] == "in sync"
+
+            with pytest.raises(UserError, match="replaced or closed") if verb == "create" else nullcontext():
+                await waiting
+            assert (await snapshot_at_b(a, "create", "later"))["state"] == "valid"
+
+    def is_disk_released() -> bool:
+        with suppress(OSError):  # a descriptor has been closed
+            return not any(each.readlink().is_relative_to(disk) for each in Path(f"/proc/{b.process.pid}/fd").iterdir())
+        return False
+
+    await wait_until(is_disk_released, what="the close of all files on the old disk")
+    assert "Traceback" not in a.log + b.log
 
 
 @pytest.mark.slow
