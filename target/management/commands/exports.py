@@ -77,7 +77,7 @@ async def _plan_export(context: Context, request: ExportRequest) -> Plan:
     return Plan(actions, (Loss(LossKind.HOST_DISK, host, risk),) if at_risk else (), space)
 
 
-@step("snapshot.export")
+@step("snapshot.export", needs_lock=False)
 async def _export(context: Context, request: ExportRequest) -> ExportResult:
     """Export a snapshot, unless it is exported already."""
     array = context.array
@@ -215,7 +215,7 @@ async def _plan_unexport(context: Context, request: SnapshotRequest) -> Plan:
     return plan
 
 
-@step("snapshot.unexport")
+@step("snapshot.unexport", needs_lock=False)
 async def _unexport(context: Context, request: SnapshotRequest) -> UnexportResult:
     """End the export of a snapshot, and discard the writes to it."""
     records = find_snapshot(context.array, request.name, request.snapshot)

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack
 from dataclasses import asdict, replace
 from typing import TypeVar
 
@@ -124,22 +123,33 @@ async def execute_at_site(
     work: Step[_RequestT, ResultT],
     activity: str,
 ) -> ResultT:
-    """Present the result of ``plan``, and run ``work``, both at the site of the snapshot."""
+    """Present the result of ``plan``, and run ``work``, both at the site of the snapshot.
+
+    No command lock is held, because ``work`` waits for the volumes' disks, whose replacement needs that lock.
+    """
     array = context.array
     line = f"{activity} snapshot {request.snapshot} of {request.name}"
     check_names(request)
-    async with AsyncExitStack() as stack:
-        site: Site = context
-        if request.site is not None and not array.config.is_this_site(request.site):
-            site = await stack.enter_async_context(context.both_sites())
-            name = request.name
-            request = replace(request, name=name_for_peer(array, request.name))
-            # If the snapshot exists only here, say so, instead of the peer's "no such snapshot".
-            if work is not _create and await has_snapshot(context, name, request.snapshot):
-                await _require_at_peer(context, site, request)
 
-        await context.present(await site.run(plan, request))
+    site: Site = context
+    if request.site is not None and not array.config.is_this_site(request.site):
+        site = await context.reach_peer()
+        name = request.name
+        request = replace(request, name=name_for_peer(array, request.name))
+        # If the snapshot exists only here, say so, instead of the peer's "no such snapshot".
+        if work is not _create and await has_snapshot(context, name, request.snapshot):
+            await _require_at_peer(context, site, request)
+
+    await context.present(await site.run(plan, request))
+    try:
         return await report_while(context, site.run(work, request), lambda: line)
+    except UserError as error:
+        if site is context or error.code is not ErrorCode.CANCELLED:
+            raise
+
+    # Release 0.5.0 refuses the step with that code unless it is locked.
+    async with context.both_sites() as peer:
+        return await report_while(context, peer.run(work, request), lambda: line)
 
 
 async def has_snapshot(site: Site, name: str, snapshot: str) -> bool:
@@ -184,7 +194,7 @@ async def _plan_creation(context: Context, request: SnapshotRequest) -> Plan:
     return Plan((f"create snapshot {request.snapshot} of {', '.join(volumes)} at {context.site}",), space=space)
 
 
-@step("snapshot.create")
+@step("snapshot.create", needs_lock=False)
 async def _create(context: Context, request: SnapshotRequest) -> SnapshotResult:
     info = describe_snapshot(context.array, await create_snapshot(context.array, request.name, request.snapshot))
     replicas = [control.replica for control in context.array.volumes.list_controls(info.volumes)]
@@ -263,7 +273,7 @@ async def _plan_deletion(context: Context, request: SnapshotRequest) -> Plan:
     return Plan((f"delete {label}",), losses, await list_space_needs(context, sizes, leaves_reserve=False))
 
 
-@step("snapshot.delete")
+@step("snapshot.delete", needs_lock=False)
 async def _delete(context: Context, request: SnapshotRequest) -> SnapshotResult:
     records = await delete_snapshot(context.array, request.name, request.snapshot)
     info = replace(describe_snapshot(context.array, records), state="deleted")

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from target.management.execution.scheduler import Scheduler
 
 QUERY_TIMEOUT_SECONDS = 3.0
-STEP_TIMEOUT_SECONDS = 600.0  # of a step at the peer, while its command holds the locks
+STEP_TIMEOUT_SECONDS = 600.0  # of a step at the peer that is not a query
 FIRST_CONNECTION_SECONDS = 5.0
 PROGRESS_SECONDS = 2.0  # the interval between the progress lines of a long command
 PROGRESS_DELAY_SECONDS = 1.0  # how long a command waits for a lock before it reports the wait
@@ -84,6 +84,7 @@ class PeerSession:
     _lock_id: str | None
     _context: "Context"
     timeout_seconds: float | None = QUERY_TIMEOUT_SECONDS
+    _is_for_queries: bool = True
 
     @property
     def is_closed(self) -> bool:
@@ -116,7 +117,7 @@ class PeerSession:
                 async with asyncio.timeout(self.timeout_seconds):
                     return await self._connection.call(STEP, message)
         except (LinkDown, TimeoutError) as error:
-            if self._lock_id is None:
+            if self._is_for_queries:
                 raise PeerUnavailable(f"{self.site} does not respond") from None
             if isinstance(error, TimeoutError):
                 problem = f"{self.site} has not finished step {step} in {self.timeout_seconds:.0f} s"
@@ -344,7 +345,16 @@ class Context:
 
             if not is_first:
                 await locks.enter_async_context(self.this_site())
-            yield PeerSession(config.peer_site_name, connection, lock_id, self, STEP_TIMEOUT_SECONDS)
+            yield PeerSession(
+                config.peer_site_name, connection, lock_id, self, STEP_TIMEOUT_SECONDS, _is_for_queries=False
+            )
+
+    async def reach_peer(self) -> PeerSession:
+        """Like :meth:`both_sites`, but lock neither array, for steps that need no lock and may wait for a disk."""
+        await self._wait_for_expected_connection()
+        session = self.peer
+        require_trusted_link(self.array)
+        return replace(session, timeout_seconds=STEP_TIMEOUT_SECONDS, _is_for_queries=False)
 
     @asynccontextmanager
     async def observing_peer(self) -> AsyncIterator[PeerSession]:

@@ -18,6 +18,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.api.advice import Fix
 from target.api.health_report import Health
 from target.api.protocol import JsonObject
+from target.management.execution.context import QUERY_TIMEOUT_SECONDS
 from target.testing.harness.waiting import wait_until
 from tests.support.hand_written_sites import (
     BLOCK,
@@ -253,7 +254,7 @@ async def wait_for_blocked_thread(array: ArrayUnderTest) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("verb", ["create", "delete"])
-async def test_disk_for_which_a_snapshot_command_waits_is_replaced(
+async def test_disk_for_which_a_snapshot_command_of_the_peer_waits_is_replaced(
     verb: str, on_disk: HandWrittenSites, disk: Path, require_tool: Callable[[str], str]
 ) -> None:
     a = on_disk.a
@@ -263,7 +264,7 @@ async def test_disk_for_which_a_snapshot_command_waits_is_replaced(
 
     with frozen(require_tool("fsfreeze"), disk):
         async with asyncio.timeout(30):
-            waiting = asyncio.create_task(snapshot_at_b(b, verb, "nightly"))
+            waiting = asyncio.create_task(snapshot_at_b(a, verb, "nightly"))
             await wait_for_blocked_thread(b)
             assert (await replace(a, b, force=True))["state"] == "in sync"
 
@@ -278,6 +279,17 @@ async def test_disk_for_which_a_snapshot_command_waits_is_replaced(
 
     await wait_until(is_disk_released, what="the close of all files on the old disk")
     assert "Traceback" not in a.log + b.log
+
+
+@pytest.mark.slow
+async def test_snapshot_on_a_disk_that_only_pauses_completes(
+    on_disk: HandWrittenSites, disk: Path, require_tool: Callable[[str], str]
+) -> None:
+    with frozen(require_tool("fsfreeze"), disk):
+        waiting = asyncio.create_task(snapshot_at_b(on_disk.a, "create", "nightly"))
+        await wait_for_blocked_thread(on_disk.b)
+        await asyncio.wait([waiting], timeout=QUERY_TIMEOUT_SECONDS + 1)
+    assert (await waiting)["state"] == "valid"
 
 
 @pytest.mark.slow
