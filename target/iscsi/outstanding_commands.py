@@ -59,8 +59,10 @@ _BIDIRECTIONAL: Final = READ | WRITE
 _WRONG_DIRECTION_SENSE: Final = encode_sense(
     SenseData(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_FIELD_IN_COMMAND_INFORMATION_UNIT)
 )
-MIN_ZERO_COPY_BYTES: Final = 64 << 10
-"""Minimum length of a read, and of its data segments, for zero-copy send. Below this, copying is cheaper."""
+MIN_ZERO_COPY_BYTES: Final = 256 << 10
+"""Minimum length of a read for zero-copy send. Below this, copying is cheaper than the checks of the page cache."""
+_MIN_ZERO_COPY_SEGMENT_BYTES: Final = 64 << 10
+"""Minimum length of its data segments, each of which takes two system calls."""
 _MAX_BATCH_BYTES: Final = 512 << 10
 """Data-In bytes after which responses are flushed, so that the initiator can process them while more are read."""
 decode_lun: Final = lru_cache(256)(lun_from_bytes)  # a session uses the same few LUN fields repeatedly
@@ -190,7 +192,7 @@ class OutstandingCommands:
         self._can_zero_copy = (
             can_zero_copy
             and not parameters.data_digest
-            and parameters.initiator_max_recv_data_segment_length >= MIN_ZERO_COPY_BYTES
+            and parameters.initiator_max_recv_data_segment_length >= _MIN_ZERO_COPY_SEGMENT_BYTES
         )
         self._last_zero_copy_stat_sn: int | None = None
 

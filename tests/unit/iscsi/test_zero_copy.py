@@ -86,14 +86,14 @@ def test_only_long_reads_use_zero_copy() -> None:
 
 def test_file_range_is_split_into_data_segments() -> None:
     host = Initiator(MaxRecvDataSegmentLength="65536")
-    buffers = host.execute(host.read(1, 160 << 10))
-    assert ranges(buffers) == [FileRange(9, 0, 65536), FileRange(9, 65536, 65536), FileRange(9, 131072, 32768)]
-    assert len(buffers) == 6
+    buffers = host.execute(host.read(1, 288 << 10))
+    assert ranges(buffers) == [*(FileRange(9, index * 65536, 65536) for index in range(4)), FileRange(9, 262144, 32768)]
+    assert len(buffers) == 10
 
 
 def test_short_data_segments_disable_zero_copy() -> None:
     host = Initiator(MaxRecvDataSegmentLength="8192")
-    assert not ranges(host.execute(host.read(1, 65536)))
+    assert not ranges(host.execute(host.read(1, MIN_ZERO_COPY_BYTES)))
 
 
 def test_file_range_is_truncated_to_the_expected_length() -> None:
@@ -110,12 +110,12 @@ def test_file_range_is_truncated_to_the_expected_length() -> None:
 
 def test_data_digest_disables_zero_copy() -> None:
     host = Initiator(DataDigest="CRC32C")
-    assert not ranges(host.execute(host.read(1, 65536)))
+    assert not ranges(host.execute(host.read(1, MIN_ZERO_COPY_BYTES)))
 
 
 def test_header_digest_allows_zero_copy() -> None:
     host = Initiator(HeaderDigest="CRC32C")
-    pdu = host.read(1, 65536)
+    pdu = host.read(1, MIN_ZERO_COPY_BYTES)
     host._handle(host.connection.receive_data(b"".join(map(bytes, encode_pdu(pdu, header_digest=True))), 0.0))
     assert ranges(host.connection.data_to_send())
 
@@ -123,7 +123,7 @@ def test_header_digest_allows_zero_copy() -> None:
 def test_transport_without_zero_copy_gets_copied_data() -> None:
     host = Driver(lambda task: TaskOutcome(data_in=bytes(2) if task.can_zero_copy else bytes(1)))
     host.login()
-    (answer,) = host.send(host.read(1, 65536))
+    (answer,) = host.send(host.read(1, MIN_ZERO_COPY_BYTES))
     assert isinstance(answer, DataInPdu) and len(answer.data) == 1
 
 
@@ -134,23 +134,23 @@ ORDERED = {"attribute": TaskAttribute.ORDERED}
 
 def test_ordered_command_after_unacknowledged_zero_copy_read_gets_busy() -> None:
     host = Initiator()
-    host.execute(host.read(1, 65536))
+    host.execute(host.read(1, MIN_ZERO_COPY_BYTES))
     assert statuses(host.execute(host.command(2, **ORDERED))) == [ScsiStatus.BUSY]
     assert statuses(host.execute(host.command(3, **ORDERED))) == [ScsiStatus.GOOD]
-    assert not ranges(host.execute(host.read(4, 65536)))
+    assert not ranges(host.execute(host.read(4, MIN_ZERO_COPY_BYTES)))
 
 
 def test_an_ordered_command_runs_when_the_read_has_been_acknowledged() -> None:
     host = Initiator()
-    buffers = host.execute(host.read(1, 65536))
+    buffers = host.execute(host.read(1, MIN_ZERO_COPY_BYTES))
     stat_sn = DataInPdu.decode(cast(bytes, buffers[0]), b"", b"").stat_sn
     assert statuses(host.execute(host.command(2, exp_stat_sn=stat_sn + 1, **ORDERED))) == [ScsiStatus.GOOD]
-    assert not ranges(host.execute(host.read(3, 65536)))
+    assert not ranges(host.execute(host.read(3, MIN_ZERO_COPY_BYTES)))
 
 
 def test_ordered_command_in_the_same_segment_disables_zero_copy() -> None:
     host = Initiator()
-    buffers = host.execute(host.read(1, 65536), host.command(2, **ORDERED))
+    buffers = host.execute(host.read(1, MIN_ZERO_COPY_BYTES), host.command(2, **ORDERED))
     assert not ranges(buffers) and statuses(buffers) == [ScsiStatus.GOOD]
 
 
@@ -296,7 +296,7 @@ async def test_truncated_volume_file_ends_the_connection_without_internal_error(
 ) -> None:
     os.truncate(volume.path, 4096)
     monkeypatch.setattr(volume, "file_range_now", lambda offset, length: FileRange(volume._descriptor, offset, length))
-    host.send(read_blocks(2, 1024, 256))
+    host.send(read_blocks(2, 1024, MIN_ZERO_COPY_BYTES // BLOCK))
     with pytest.raises((EOFError, ConnectionResetError)):
         await host.receive()
     assert "the volume's file ends before byte 524288" in caplog.text and "internal error" not in caplog.text
