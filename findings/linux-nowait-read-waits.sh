@@ -3,7 +3,7 @@
 #
 # Expected from preadv2(2): "do not wait for data which is not immediately available". Observed: the call starts
 # readahead, which reads the extent block synchronously, and so takes as long as that disk read. An event loop that
-# relies on RWF_NOWAIT, like an array's, pauses meanwhile.
+# relies only on RWF_NOWAIT pauses meanwhile.
 #
 # Needs root, a loop device, mkfs.ext4 and Python 3. Changes nothing outside a temporary directory.
 set -euo pipefail

@@ -130,7 +130,11 @@ class Volume(Protocol):
 
 @runtime_checkable
 class DirectVolume(Protocol):
-    """A volume that can often read or write synchronously without blocking, so that a command needs no coroutine."""
+    """A volume that can often read or write synchronously without blocking, so that a command needs no coroutine.
+
+    If the disk blocks a call nevertheless, other event-loop callbacks run before it returns, as during an ``await``.
+    A read then reports a miss.
+    """
 
     def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
         """Read synchronously. Return None if the read would block."""

@@ -49,7 +49,7 @@ from target.iscsi.events import (
     TargetDescription,
     TaskManagementReceived,
 )
-from target.iscsi.fast_path import FastPath, FastPathProvider
+from target.iscsi.fast_path import FastPath, FastPathProvider, ResponseBuffer
 from target.iscsi.fast_path_digests import DigestFastPath
 from target.iscsi.login import LoginNegotiation, LoginPhase
 from target.iscsi.outgoing import SendQueue
@@ -472,7 +472,9 @@ class Connection:
 
         self.phase = Phase.FULL_FEATURE
 
-    def open_fast_path(self, units: FastPathProvider, response_buffer: memoryview, callbacks: BatchCallbacks) -> None:
+    def open_fast_path(
+        self, units: FastPathProvider, response_buffer: ResponseBuffer, callbacks: BatchCallbacks
+    ) -> None:
         """Create the fast path that :meth:`run_fast_path` uses. Has no effect in a discovery session."""
         parameters = self._login.parameters
         tasks = self._tasks

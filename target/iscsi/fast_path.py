@@ -87,6 +87,17 @@ class FastPathProvider(Protocol):
         ...
 
 
+class ResponseBuffer:
+    """The buffer for fast-path responses. Connections can share it, because responses are sent immediately."""
+
+    def __init__(self, size_bytes: int) -> None:
+        self.view = memoryview(bytearray(size_bytes))
+
+    def replace(self) -> None:
+        """Continue with new memory, because a read that is stalled on the disk may still write to the old one."""
+        self.view = memoryview(bytearray(len(self.view)))
+
+
 class FastPath:
     """The fast path of one connection. :class:`DigestFastPath` wraps it if digests were negotiated.
 
@@ -99,7 +110,7 @@ class FastPath:
         outgoing: SendQueue,
         outstanding: OutstandingCommands,
         max_read_bytes: int,
-        response_buffer: memoryview,
+        response_buffer: ResponseBuffer,
         new_batch: NewBatch,
     ) -> None:
         self._units = units
@@ -112,7 +123,9 @@ class FastPath:
         self._response_end = 0
         self._credit = 0  # MaxCmdSN minus StatSN; each response advances both
         self._deferred: dict[tuple[FastPathUnit, int], list[ParsedCommand]] = {}  # by unit and kind
-        self._writing: list[ParsedCommand] | None = None  # the writes in progress, which may be blocked on the disk
+        self._running: _Run | None = None  # the reads or writes in progress, which may be blocked on the disk
+        self.is_detached = False
+        """True after :meth:`detach`."""
         self.on_written: Callable[[bool], None] | None = None
         """A callback for the end of the stalled write that :meth:`detach` left behind. Gets True on success."""
         self.command_count = 0
@@ -128,8 +141,8 @@ class FastPath:
         """Execute the eligible commands at the start of ``received``; return (bytes consumed, responses).
 
         The responses must be sent before any later PDU. Commands that the volume did not accept are queued for the
-        general path. If :meth:`detach` is called during a stalled write, all bytes count as consumed and no responses
-        are returned.
+        general path. If :meth:`detach` is called during a stalled read or write, all bytes count as consumed and no
+        responses are returned.
         """
         outgoing = self._outgoing
         window = self._outgoing.window
@@ -140,18 +153,23 @@ class FastPath:
         self._credit = max_cmd_sn - outgoing.stat_sn
 
         # A run is a series of consecutive commands of one kind (read, write, FUA write or flush) for one logical unit.
-        for unit, kind, commands in runs:
+        for run in runs:
+            unit, kind, commands = run
             window.exp_cmd_sn = (window.exp_cmd_sn + len(commands)) & _SN_MASK
             unit.note_run(len(commands), _LENGTH(commands[0]), writes=bool(kind & WRITE))
 
             # Try to complete the run at once. The commands that must wait for the disk or the peer are deferred.
             waiting = commands
             if kind == _READ and unit.can_read_now:
+                self._running = run
                 waiting = self._read_now(received, unit, commands)
+                self._running = None
+                if self.is_detached:  # another thread has taken over the event loop, and has repeated the reads
+                    return len(received), ()
             elif kind == _WRITE and unit.can_write_now:
-                self._writing = commands
+                self._running = run
                 is_written = unit.volume.write_now(_list_writes(received, commands))
-                self._writing = None
+                self._running = None
                 if self.on_written is not None:
                     # write_now() blocked for so long that the event loop moved to another thread. That thread has
                     # called detach(), set on_written, and passed the rest of `received` to the general path.
@@ -173,26 +191,36 @@ class FastPath:
 
     @property
     def is_running(self) -> bool:
-        """Whether :meth:`process` is writing to a volume right now."""
-        return self._writing is not None
+        """Whether :meth:`process` is reading or writing a volume right now."""
+        return self._running is not None
 
-    def detach(self, received: memoryview) -> tuple[Sequence[Buffer], CommandBatch, int]:
-        """Abandon a receive whose write is stalled on the disk, so that the connection can continue.
+    def detach(self, received: memoryview) -> tuple[Sequence[Buffer], CommandBatch | None, int]:
+        """Abandon a receive whose read or write is stalled on the disk, so that the connection can continue.
 
-        Return the responses of the commands before the stalled write, the stalled commands, and the offset in
-        ``received`` at which unprocessed data begins. The caller must set :attr:`on_written` and open a new fast path.
+        Return the responses of the commands before the stalled run, the stalled writes if any, and the offset in
+        ``received`` at which unprocessed data begins. The caller must open a new fast path, and set :attr:`on_written`
+        if writes are stalled. Stalled reads are deferred like those that miss the cache.
         """
-        assert self._writing is not None
-        position, _, _, length = self._writing[-1]
-        stalled = self._new_batch(received, self._writing)
-        return self._finish(received), stalled, position + BHS_LENGTH + length
+        assert self._running is not None
+        self.is_detached = True
+        unit, kind, commands = self._running
+        position, _, _, length = commands[-1]
+        if kind == _WRITE:
+            stalled = self._new_batch(received, commands)
+            return self._finish(received), stalled, position + BHS_LENGTH + length
+
+        self._deferred.setdefault((unit, kind), []).extend(commands)
+        responses = self._finish(received)
+        self._response_buffer.replace()
+        return responses, None, position + BHS_LENGTH
 
     def _read_now(self, received: memoryview, unit: FastPathUnit, commands: list[ParsedCommand]) -> list[ParsedCommand]:
         """Read into the response buffer, with one operation for adjacent commands. Return those that must wait.
 
-        Each Data-In header is built first, and the volume then reads into the gaps between the headers.
+        Each Data-In header is built first, and the volume then reads into the gaps between the headers. The
+        responses count only at the end, so that :meth:`detach` finds all of the commands unanswered.
         """
-        buffer = self._response_buffer
+        buffer = self._response_buffer.view
         end = self._response_end
         stat_sn = self._outgoing.stat_sn
         credit = self._credit
@@ -221,6 +249,8 @@ class FastPath:
             if is_group_complete:
                 group_offset = commands[group_index][2]
                 if not readv_now(group_offset, segments):
+                    if self.is_detached:
+                        return []
                     # Take back the group's responses, so that StatSN has no gap.
                     waiting += commands[group_index:next_index]
                     end = group_start
@@ -234,7 +264,7 @@ class FastPath:
         return waiting
 
     def _respond_to_writes(self, commands: list[ParsedCommand]) -> None:
-        buffer = self._response_buffer
+        buffer = self._response_buffer.view
         end = self._response_end
         stat_sn = self._outgoing.stat_sn
         credit = self._credit
@@ -268,7 +298,7 @@ class FastPath:
             if not is_accepted:
                 batch.requeue()
 
-        return (self._response_buffer[: self._response_end],) if self._response_end else ()
+        return (self._response_buffer.view[: self._response_end],) if self._response_end else ()
 
     def _submit_writes(
         self, received: memoryview, unit: FastPathUnit, commands: list[ParsedCommand], *, fua: bool
@@ -288,7 +318,7 @@ class FastPath:
         credit = (max_cmd_sn - exp_cmd_sn) & _SN_MASK
         position = count = last_kind = self.partial_pdu_bytes = 0
         end = len(received)
-        space = len(self._response_buffer)  # left for responses
+        space = len(self._response_buffer.view)  # left for responses
         used_tags = outstanding.copy_tags()
 
         last_lun = b""

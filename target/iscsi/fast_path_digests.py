@@ -49,18 +49,14 @@ class DigestFastPath:
         """Run :meth:`FastPath.process` without digests. Return (received bytes consumed, responses with digests)."""
         self._stripped = self._strip_digests(received)
         consumed, responses = self._fast_path.process(self._stripped, now)
-        if self._fast_path.on_written is not None:
+        if self._fast_path.is_detached:
             return len(received), ()
         if consumed < len(self._stripped):
             self.partial_pdu_bytes = 0
         return self._wire_offsets[consumed], self._add_digests(responses)
 
-    def detach(self, received: memoryview) -> tuple[Sequence[Buffer], CommandBatch, int]:
-        """Abandon a batch whose write is stalled on the disk, so that the connection can continue.
-
-        Return the responses (with digests) of the commands before the stalled write, the stalled commands, and the
-        offset in ``received`` at which unprocessed data begins.
-        """
+    def detach(self, received: memoryview) -> tuple[Sequence[Buffer], CommandBatch | None, int]:
+        """Run :meth:`FastPath.detach`. The responses have digests, and the offset refers to ``received``."""
         responses, batch, end = self._fast_path.detach(self._stripped)
         return self._add_digests(responses), batch, self._wire_offsets[end]
 

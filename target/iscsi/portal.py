@@ -19,6 +19,7 @@ from storage_model.protocol.pair_cdb import is_host_name, is_shim_name
 from storage_model.protocol.pair_status import PairStatus
 from target.iscsi.access import AccessControl, AccessRule
 from target.iscsi.events import Limits, ScsiTarget, TargetDescription
+from target.iscsi.fast_path import ResponseBuffer
 from target.iscsi.outstanding_commands import BufferUsage
 from target.iscsi.portal_groups import PortalGroup, target_addresses
 from target.iscsi.portal_hooks import PortalHooks
@@ -102,8 +103,7 @@ class IscsiPortal:
         self.access = access or AccessControl()
 
         self.receive_buffers = ReceiveBuffers()
-        self.response_buffer = memoryview(bytearray(RESPONSE_BUFFER_BYTES))
-        """The buffer for fast-path responses. All connections share it because responses are sent immediately."""
+        self.response_buffer = ResponseBuffer(RESPONSE_BUFFER_BYTES)
         self.buffer_usage = BufferUsage()
 
         self.groups: dict[int, PortalGroup] = {}

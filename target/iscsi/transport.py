@@ -34,6 +34,7 @@ from target.iscsi.events import (
     TargetDescription,
     TaskManagementReceived,
 )
+from target.iscsi.fast_path import ResponseBuffer
 from target.iscsi.outstanding_commands import BufferUsage, OutstandingCommand
 from target.iscsi.portal_hooks import PortalHooks
 from target.iscsi.session import SessionKey, SessionParameters, SessionTable
@@ -245,7 +246,7 @@ class PortalConnectionOwner(Protocol):
     sessions: "SessionTable[PortalConnection]"
     session_losses: SessionLosses
     receive_buffers: ReceiveBuffers
-    response_buffer: memoryview
+    response_buffer: ResponseBuffer
     buffer_usage: BufferUsage
     hooks: PortalHooks
 
@@ -414,7 +415,7 @@ class PortalConnection(asyncio.BufferedProtocol):
 
     def _run_fast_path(self, connection: Connection, received: memoryview, now: float) -> int:
         """Run the fast path on ``received``, send its responses, and return the number of bytes consumed."""
-        # If a write stalls on the disk, the event loop moves to another thread and calls on_handoff there.
+        # If a command stalls on the disk, the event loop moves to another thread and calls on_handoff there.
         if self._handoff_loop is not None:
             self._handoff_loop.on_handoff = self._detach_fast_path
             self._received = received
@@ -432,10 +433,10 @@ class PortalConnection(asyncio.BufferedProtocol):
         return done
 
     def _detach_fast_path(self) -> None:
-        """Keep the connection working while a fast-path write is stalled on the disk.
+        """Keep the connection working while a fast-path read or write is stalled on the disk.
 
-        The stalled writes become ordinary outstanding commands, which can be aborted. The responses of earlier commands
-        are sent, and the PDUs received after the stalled writes are processed.
+        The stalled commands become ordinary outstanding commands, which can be aborted. The responses of earlier
+        commands are sent, and the PDUs received after the stalled commands are processed.
         """
         connection = self._connection
         portal = self._portal
@@ -444,11 +445,12 @@ class PortalConnection(asyncio.BufferedProtocol):
         if connection is None or fast_path is None or not fast_path.is_running:
             return
 
-        portal.receive_buffers.replace_all()  # the stalled write still uses one of them
+        portal.receive_buffers.replace_all()  # the stalled call still uses one of them
         try:
             responses, batch, end = fast_path.detach(received)
-            unregister = portal.scsi_target.register_stalled(batch.tasks)
-            fast_path.on_written = partial(self._on_stalled_writes_done, batch, unregister)
+            if batch is not None:
+                unregister = portal.scsi_target.register_stalled(batch.tasks)
+                fast_path.on_written = partial(self._on_stalled_writes_done, batch, unregister)
 
             self._write([*connection.data_to_send(), *responses])
             self._open_fast_path(connection)  # a new one, because the stalled call is still inside the old one

@@ -2,11 +2,12 @@
 
 A write to the page cache takes a few microseconds, and a round trip to a worker thread several times as long, so
 callbacks write inline. But a frozen file system, a dead NFS server or a failed disk can block a write for minutes or
-indefinitely, which would stall all other volumes, sessions and pairs.
+indefinitely, which would stall all other volumes, sessions and pairs. The same holds for reads from the page cache,
+because Linux can block even a read with RWF_NOWAIT.
 
 A callback therefore registers each blocking call. If the call lasts too long, a monitor thread hands the loop to
 another thread. When the call returns, the blocked thread waits to get the loop back, so only one callback runs at a
-time. To the callback, this looks like an ``await``. Do not wrap such a write in ``asyncio.timeout``: Python 3.11 does
+time. To the callback, this looks like an ``await``. Do not wrap such a call in ``asyncio.timeout``: Python 3.11 does
 not undo a cancellation that the timeout issues during the handoff.
 
 The handoff uses private names of asyncio, which are looked up only when they are used. ``handoff_check`` decides

@@ -14,6 +14,7 @@ import stat
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from threading import Lock
 from typing import Final
@@ -95,8 +96,16 @@ def round_to_folios(start: int, end: int) -> tuple[int, int]:
     return start & -LARGEST_FOLIO_BYTES, end + -end % LARGEST_FOLIO_BYTES
 
 
+@cache
+def _open_null_device() -> int:
+    return os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
+
+
 class PageCache:
-    """The cached pages of one open file. The queries are not thread-safe, because they share one result buffer."""
+    """The cached pages of one open file. The queries are not thread-safe, because they share one result buffer.
+
+    The methods that read with RWF_NOWAIT can block (``findings/linux-nowait-read-waits.sh``).
+    """
 
     def __init__(self, descriptor: int, *, is_device: bool = False) -> None:
         self._is_device = is_device
@@ -122,6 +131,16 @@ class PageCache:
             return read_cached(self._descriptor.value, self._probe_buffers, last * PAGE_BYTES) > 0
         except OSError as error:
             return error.errno == errno.EOPNOTSUPP
+
+    def prepare_send(self, descriptor: int, length_bytes: int, offset_bytes: int) -> bool:
+        """Return whether sendfile(2) can now send the range without waiting for the disk. May block; raises OSError.
+
+        sendfile has no RWF_NOWAIT, and even a cached page can start the readahead. A send to /dev/null copies nothing,
+        and takes any such wait before a PDU has been partly sent.
+        """
+        if not self.is_cached(offset_bytes, length_bytes):
+            return False
+        return os.sendfile(_open_null_device(), descriptor, offset_bytes, length_bytes) == length_bytes
 
     def _count_missing_pages(self, offset_bytes: int, length_bytes: int) -> int | None:
         """Return the number of pages of a range that are neither cached nor being read, or None if that is unknown."""
@@ -157,6 +176,11 @@ class PageCache:
             return not offset_bytes <= last_page < end or self.read(descriptor, self._probe_buffers, last_page) > 0
         except OSError:
             return False
+
+    def lacks_partial_page(self, offset_bytes: int, length_bytes: int) -> bool:
+        """Return whether a page that the range covers only in part is missing. False if unknown. Never blocks."""
+        edges = offset_bytes, offset_bytes + length_bytes
+        return any(self._count_missing_pages(edge, 1) for edge in edges if edge % PAGE_BYTES)
 
     def is_clean(self, size_bytes: int) -> bool:
         """Return whether the first ``size_bytes`` have no dirty pages and none under writeback. False if unknown."""

@@ -3,8 +3,10 @@
 I/O that may block runs in worker threads. Reads are first tried with RWF_NOWAIT, which succeeds if all data is cached.
 Writes run inline on the event loop, because a thread round trip costs several times as much as the copy into the page
 cache. A write to part of an uncached page needs a read-modify-write and uses a thread, as do all writes while the
-kernel throttles writers. Files on tmpfs never wait for a device. On an event loop without the handoff
-(``loop_handoff``), a hung disk would stall the whole array, so all writes use threads.
+kernel throttles writers. Files on tmpfs never wait for a device.
+
+Any inline call can block nevertheless, even a read with RWF_NOWAIT. Another thread then takes over the event loop
+(``loop_handoff``). On a loop without the handoff, all writes use threads.
 
 Flushes and small FUA writes share fdatasync(2) calls (``shared_flushes``). Other FUA writes use RWF_DSYNC. A flush
 with nothing to write makes no system call, so every change of the file must be recorded in ``FileVolume.unflushed``.
@@ -29,6 +31,7 @@ import stat
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
+from itertools import starmap
 from pathlib import Path
 from time import monotonic
 from typing import Final, TypeVar
@@ -92,6 +95,7 @@ _HUNG_SECONDS = 1.0
 """A write that has waited for a worker thread, or run in one, for longer counts as hung."""
 _PAGE_OFFSET_MASK: Final = 4095
 _NO_SPACE_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
+_READING: Final = "inline read"
 
 _FALLOC_FL_KEEP_SIZE = 0x01
 _FALLOC_FL_PUNCH_HOLE = 0x02
@@ -165,7 +169,7 @@ class FileVolume:
         """The reasons for which no I/O runs on the event loop, such as queued or running calls of fallocate(2).
 
         Those hold a lock that even a read with RWF_NOWAIT needs if it misses the cache, or starts the readahead.
-        ``StalePages`` is a member too, while it has pages to evict, and so is a dead ``FileHandle``.
+        ``StalePages`` is a member too, while it has pages to evict, and so are a dead ``FileHandle`` and ``_READING``.
         """
         self.is_unmap_proportional = self.is_device
         """True for a device, which may write zeros at any speed, and for a file without holes (``SlowStore``)."""
@@ -427,23 +431,47 @@ class FileVolume:
             return data if len(data) == length_bytes else None
 
         buffer = bytearray(length_bytes)
-        try:
-            if self._cache.read(self._descriptor, (buffer,), offset_bytes) == length_bytes:
-                return buffer
-        except OSError as error:  # the caller falls back to a blocking read, which reports any real error
-            if error.errno == errno.EOPNOTSUPP:
-                self._supports_nowait = False
-        return None
+        return buffer if self._read_inline(self._cache.read, (buffer,), offset_bytes) == length_bytes else None
 
     def readv_now(self, offset_bytes: int, buffers: list[memoryview]) -> bool:
         """Fill the buffers without blocking if the whole range is cached; return success (``VectoredVolume``)."""
-        if self._inline_blockers:
-            return False
-        try:
-            done = (os.preadv if self._is_in_memory else self._cache.read)(self._descriptor, buffers, offset_bytes)
-        except OSError:
-            return False
+        done = self._read_inline(os.preadv if self._is_in_memory else self._cache.read, buffers, offset_bytes)
         return done == (len(buffers[0]) if len(buffers) == 1 else sum(map(len, buffers)))
+
+    def _read_inline(self, read: Callable[[int, _T, int], int], wanted: _T, offset_bytes: int) -> int:
+        """Call ``read``, which is like ``os.preadv``, on the event loop. Return 0 if it must not run there, or fails.
+
+        Even with RWF_NOWAIT, Linux waits for the disk to look up an extent or to queue the readahead. Another thread
+        then takes over the loop, and other I/O of this volume uses worker threads. Such a read counts as a miss,
+        because the caller's checks are outdated when it returns.
+        """
+        blockers = self._inline_blockers
+        if blockers:
+            return 0
+
+        # This is Handoff.watch_call, inlined for speed.
+        call = (self, monotonic())
+        if (handoff := self._handoff) is not None:
+            handoff.blocking_calls.append(call)
+            if handoff.is_monitor_idle:
+                handoff.wake_monitor()
+
+        blockers.add(_READING)
+        try:
+            done = read(self._descriptor, wanted, offset_bytes)
+        except OSError as error:  # the caller falls back to a blocking read, which reports any real error
+            done = 0
+            if error.errno == errno.EOPNOTSUPP:
+                self._supports_nowait = False
+        finally:
+            if handoff is not None:
+                try:
+                    handoff.blocking_calls.remove(call)
+                except ValueError:
+                    handoff.reacquire_loop(call)
+                    done = 0
+            blockers.discard(_READING)
+        return done
 
     def submit_reads(
         self, extents: Sequence[tuple[int, int]], done: Callable[[Sequence[Buffer] | Exception], None]
@@ -461,7 +489,7 @@ class FileVolume:
         """Return a FileRange for a zero-copy send if the whole range is cached, else None (``DirectVolume``)."""
         if self._inline_blockers or length_bytes > _MAX_ZERO_COPY_BYTES:
             return None
-        if not (self._is_in_memory or self._cache.is_cached(offset_bytes, length_bytes)):
+        if not (self._is_in_memory or self._read_inline(self._cache.prepare_send, length_bytes, offset_bytes)):
             return None
         return FileRange(self._descriptor, offset_bytes, length_bytes)
 
@@ -471,11 +499,12 @@ class FileVolume:
         Returns False if the caller must repeat the writes with :meth:`write`, which reports any error. If the disk
         hangs nevertheless, another thread takes over the loop (``loop_handoff``).
         """
-        ranges = self._admit_inline(writes)
+        admitted = self._admit_inline(writes)
         handoff = self._handoff
         unflushed = self.unflushed
-        if ranges is None or handoff is None:
+        if admitted is None or handoff is None:
             return False
+        ranges, partial_ranges = admitted
 
         # This is UnflushedWrites.record_write, inlined for speed.
         unflushed.recent += ranges
@@ -496,6 +525,11 @@ class FileVolume:
             handoff.wake_monitor()
 
         try:
+            # To change part of a page, the kernel must first read that page, unless it is cached. If the probe itself
+            # has blocked, this thread has lost the loop, and may as well wait for the write.
+            if partial_ranges and not self._has_partial_pages(partial_ranges) and call in handoff.blocking_calls:
+                return False
+
             for offset, data in writes:  # a generator would cost a Python call for each write
                 if pwrite(descriptor, data, offset) != len(data):
                     return False
@@ -523,11 +557,13 @@ class FileVolume:
             self._flushes.on_written()
         return True
 
-    def _admit_inline(self, writes: Writes) -> list[tuple[int, int]] | None:
-        """Return the offset and length of each write, or None if one is large or would probably wait for the disk.
+    def _has_partial_pages(self, ranges: list[Range]) -> bool:
+        return all(starmap(self._cache.has_partial_pages, ranges))
 
-        A write waits if the disk is stalled or throttled, or for a read-modify-write. If a page is evicted between this
-        check and the write, the handoff limits the stall of the event loop.
+    def _admit_inline(self, writes: Writes) -> tuple[list[Range], list[Range]] | None:
+        """Return the ranges of all writes, and those that cover part of a page. Makes no system call.
+
+        Return None if a write is large, or if the disk is stalled or throttled.
         """
         if self._is_writing_inline or self._inline_blockers or self._handoff is None:
             return None
@@ -535,15 +571,14 @@ class FileVolume:
             return None
 
         ranges = []
+        partial_ranges = []
         for offset, data in writes:
             if (length := len(data)) > _MAX_INLINE_BYTES:
                 return None
-            # To change part of a page, the kernel must first read that page, unless it is cached.
-            is_partial = (offset | length) & _PAGE_OFFSET_MASK and not self._is_in_memory
-            if is_partial and not (self._supports_nowait and self._cache.has_partial_pages(offset, length)):
-                return None
             ranges.append((offset, length))
-        return ranges
+            if (offset | length) & _PAGE_OFFSET_MASK and not self._is_in_memory:
+                partial_ranges.append((offset, length))
+        return None if partial_ranges and not self._supports_nowait else (ranges, partial_ranges)
 
     def _write_buffered(self, offset_bytes: int, data: Buffer) -> None:
         """Write to the page cache in a worker thread, and record a stall if the write is slow."""
@@ -570,14 +605,9 @@ class FileVolume:
         if length_bytes <= _MAX_INLINE_BYTES:
             if self._supports_nowait and not self._inline_blockers:
                 buffer = bytearray(length_bytes)
-                try:
-                    done = self._cache.read(self._descriptor, (buffer,), offset_bytes)
-                    if done == length_bytes:
-                        return buffer
-                except OSError as error:  # EAGAIN: not cached. The worker thread reports any other error.
-                    done = 0
-                    if error.errno == errno.EOPNOTSUPP:  # stop trying RWF_NOWAIT on this file
-                        self._supports_nowait = False
+                done = self._read_inline(self._cache.read, (buffer,), offset_bytes)
+                if done == length_bytes:
+                    return buffer
 
                 rest = partial(self._read_all, memoryview(buffer)[done:], offset_bytes + done)
                 await self._run_in_thread(rest, writes=False)
@@ -649,7 +679,11 @@ class FileVolume:
         return True
 
     def _can_share_flush(self, writes: Writes) -> bool:
-        return not self._is_in_memory and self._admit_inline(writes) is not None and self._flushes.admit_fua_write()
+        """Return whether FUA writes would not delay a shared flush, as a read-modify-write does. Never blocks."""
+        if self._is_in_memory or (admitted := self._admit_inline(writes)) is None:
+            return False
+        _, partial_ranges = admitted
+        return not any(starmap(self._cache.lacks_partial_page, partial_ranges)) and self._flushes.admit_fua_write()
 
     async def _flush_disk(self, number: int) -> None:
         work = partial(self._errors.run_and_check, partial(os.fdatasync, self._descriptor), OSError)

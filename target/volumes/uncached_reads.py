@@ -87,6 +87,9 @@ class UncachedReads:
         for index in batch.missing:
             results[index] = read_now(*extents[index])
         batch.missing = [index for index in batch.missing if results[index] is None]
+        if batch.has_timed_out:  # a read has blocked, and another thread has run the event loop meanwhile
+            self._timed_out_count -= 1
+            return False
         if batch.missing:
             return True
         _complete(batch, cast(list[Buffer], results))

@@ -25,6 +25,7 @@ from target.runtime.event_loop import new_event_loop
 from target.scsi.device_server import DeviceServer
 from target.scsi.fast_path_unit import FastPathUnit
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
+from target.volumes import file_system
 from target.volumes.file_volume import FileVolume
 from tests.support.cdbs import TEST_UNIT_READY
 from tests.support.iscsi_driver import NAMES, TARGET
@@ -198,21 +199,28 @@ class Disk:
         self._thawed = threading.Event()
         self._thawed.set()
         self.frozen_descriptor = -1
+        self._monkeypatch = monkeypatch
         monkeypatch.setattr(os, "pwrite", self._slow(os.pwrite))
 
     def _slow(self, call: Callable[..., int]) -> Callable[..., int]:
-        def write(descriptor: int, *arguments: object) -> int:
+        def wait_and_call(descriptor: int, *arguments: object) -> int:
             if descriptor == self.frozen_descriptor:
                 assert self._thawed.wait(10)
             return call(descriptor, *arguments)
 
-        return write
+        return wait_and_call
 
     def freeze(self, unit: LogicalUnit) -> None:
         store = getattr(unit.volume, "backing", unit.volume)
         assert isinstance(store, FileVolume)
         self.frozen_descriptor = store._descriptor
         self._thawed.clear()
+
+    def hang(self, unit: LogicalUnit) -> None:
+        """Block the reads too, even those with RWF_NOWAIT."""
+        for module, name in (os, "pread"), (os, "preadv"), (file_system, "read_cached"):
+            self._monkeypatch.setattr(module, name, self._slow(getattr(module, name)))
+        self.freeze(unit)
 
     def thaw(self) -> None:
         self._thawed.set()

@@ -7,6 +7,7 @@ need no task. If the disk fails or the pair changes meanwhile, the reads are rep
 from asyncio import create_task, gather
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from itertools import starmap
 from typing import NamedTuple, cast
 
 from storage_model.pair.replica_state import ReadMode
@@ -48,22 +49,48 @@ class ReadBatches:
 
     def submit(self, extents: Sequence[tuple[int, int]], done: Callable[[Sequence[Buffer] | Exception], None]) -> bool:
         """Start the reads. Return False if they would have to wait for a write, a resync or a pair change."""
-        replica = self._replica
-        if self._direct is None or len(extents) > MAX_CONFIRM_EXTENTS:
-            return False
-        if not (replica.is_failover_mirror or replica.can_read_locally) or not self._is_disk_readable():
-            return False
-        if self._needs_range_lock() and not replica.range_lock.is_free(extents):
+        if self._direct is None or len(extents) > MAX_CONFIRM_EXTENTS or not self._can_read(extents):
             return False
 
-        # Take what the cache has without blocking. Only the rest goes to the disk.
-        read_now = self._direct.read_now
-        results = [read_now(offset, length) for offset, length in extents]
-        batch = _Batch(extents, results, done, self._get_phase())
-        if missing := [index for index, data in enumerate(results) if data is None]:
-            return self._read_uncached(batch, missing)
-        self._confirm(batch)
+        # The reads run in a callback of their own, so that a stalled disk does not block the caller.
+        batch = _Batch(extents, [], done, self._get_phase())
+        self._replica.link.call_soon(partial(self._start, self._direct, batch))
         return True
+
+    def _can_read(self, extents: Sequence[tuple[int, int]]) -> bool:
+        replica = self._replica
+        if not (replica.is_failover_mirror or replica.can_read_locally):
+            return False
+        if replica.watched_disk.is_stalled or not self._is_disk_readable():
+            return False
+        return not self._needs_range_lock() or replica.range_lock.is_free(extents)
+
+    def _start(self, volume: DirectVolume, batch: _Batch) -> None:
+        """Take what the cache has, under the disk watchdog. Only the rest goes to the disk."""
+        if batch.began_in != self._get_phase() or not self._can_read(batch.extents):
+            self._decline(batch)
+            return
+
+        watchdog = self._replica.watched_disk
+        io = watchdog.begin_io(lambda _: self._retry(batch))
+        batch.results.extend(starmap(volume.read_now, batch.extents))
+        watchdog.end_io(io)
+        if io.has_timed_out:
+            return
+
+        # After a miss, check again: the read may have blocked, and a write may have started meanwhile.
+        missing = [index for index, data in enumerate(batch.results) if data is None]
+        if not missing:
+            self._confirm(batch)
+        elif not (self._can_read(batch.extents) and self._read_uncached(batch, missing)):
+            self._decline(batch)
+
+    def _decline(self, batch: _Batch) -> None:
+        """Have the reads repeated individually, so that none waits for another. A single read cannot be returned."""
+        if len(batch.extents) > 1:
+            batch.done(NotStarted("the reads must wait for the disk, a write or a pair change"))
+        else:
+            self._retry(batch)
 
     def _get_phase(self) -> tuple[int, PairState, ReadMode]:
         """Return what must not change during a read. The read mode alone can change and return within an epoch."""
@@ -99,7 +126,7 @@ class ReadBatches:
                 finish(result)
 
         locked = list(dict.fromkeys(extents)) if self._needs_range_lock() else ()  # a duplicate would conflict
-        if self._batch_volume is None or watchdog.is_stalled or not lock.try_acquire(locked):
+        if self._batch_volume is None or not lock.try_acquire(locked):
             return False
 
         if not self._batch_volume.submit_reads(extents, on_read):

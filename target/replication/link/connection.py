@@ -344,7 +344,7 @@ class LinkConnection(asyncio.BufferedProtocol):
     def _handle(self, events: Iterator[LinkEvent]) -> None:
         """Handle ``events``, and send their immediate answers together.
 
-        Requests and answers both run code that may write to a disk, so any event can block this thread.
+        Requests and answers both run code that may access a disk, so any event can block this thread.
         """
         for event in events:
             if self.closed.done():

@@ -21,7 +21,7 @@ from storage_model.standards.iscsi_pdu import (
     TaskManagementResponsePdu,
 )
 from storage_model.standards.scsi_sense import AscAscq
-from storage_model.standards.scsi_task import TaskAttribute, TaskFunction
+from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction
 from storage_model.volume import Buffer, Writes
 from target.iscsi.connection import Connection
 from target.iscsi.portal import IscsiPortal
@@ -30,6 +30,7 @@ from target.scsi.device_server import DeviceServer
 from target.scsi.unit.io_statistics import IoStatistics
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.testing.harness.waiting import wait_until
+from target.volumes import file_system
 from target.volumes.file_volume import FileVolume
 from tests.support.cdbs import TEST_UNIT_READY
 from tests.support.fast_path_session import (
@@ -132,6 +133,79 @@ def test_stalled_disk_blocks_only_its_own_writes(server_class: type[DeviceServer
             answer = (await host.receive_many(2))[1]
             assert isinstance(answer, DataInPdu) and answer.data[:5] == b"after"
             assert [answer.data[number * PAGE] for number in (2, 4, 6)] == [2, 4, 6]
+
+    run_on_array_loop(test)
+
+
+@pytest.mark.parametrize(
+    ("server_class", "has_digests"), [(DeviceServer, False), (DeviceServer, True), (GeneralPathServer, False)]
+)
+def test_hung_disk_blocks_only_its_own_reads(
+    server_class: type[DeviceServer], has_digests: bool, disk: Disk, tmp_path: Path
+) -> None:
+    async def test() -> None:
+        async with session(tmp_path / "v", server_class, digests=(has_digests, has_digests)) as host:
+            disk.hang(host.units[0])
+            batch = [host.reads(16 * index, lun=lun) for index, lun in enumerate((1, 0, 0, 1, 0, 1))]
+            host.send(*batch)
+            answers = await host.receive_many(3)
+            assert {pdu.itt for pdu in answers} == {batch[index].itt for index in (0, 3, 5)}
+            assert len(host.units[0].tasks) == 3
+
+            disk.thaw()
+            answers += await host.receive_many(3)
+            assert len(responses_by_itt(answers)) == 6 and not len(host.units[0].tasks)
+            data = {pdu.itt: pdu.data for pdu in answers if isinstance(pdu, DataInPdu)}
+            assert [data[pdu.itt] for pdu in batch] == [CONTENT[2 * PAGE * index :][:PAGE] for index in range(6)]
+
+    run_on_array_loop(test)
+
+
+def test_late_data_of_a_stalled_read_does_not_reach_another_response(
+    disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def test() -> None:
+        async with session(tmp_path / "v") as host:
+            disk.hang(host.units[0])
+            read_cached = file_system.read_cached
+            stalled: list[memoryview] = []
+
+            def read_and_deliver_late_data(descriptor: int, buffers: list[memoryview], offset: int) -> int:
+                if descriptor == disk.frozen_descriptor:
+                    stalled.extend(buffers)
+                count = read_cached(descriptor, buffers, offset)
+                stalled[0][:] = bytes(PAGE)
+                return count
+
+            monkeypatch.setattr(file_system, "read_cached", read_and_deliver_late_data)
+            host.send(host.reads(0))
+            await wait_until(lambda: len(host.units[0].tasks) == 1, what="the read stalls")
+            host.send(host.reads(0, lun=1))
+            answer = await host.receive()
+            disk.thaw()
+            await host.receive()
+            assert isinstance(answer, DataInPdu) and answer.data == CONTENT[:PAGE]
+
+    run_on_array_loop(test)
+
+
+@pytest.mark.parametrize("options", [0, 0x08], ids=["plain", "FUA"])
+def test_write_to_part_of_a_page_on_a_hung_disk_waits_and_succeeds(
+    options: int, disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(file_system, "read_cached", lambda *_: 0)  # no page is cached
+
+    async def test() -> None:
+        async with session(tmp_path / "v") as host:
+            disk.hang(host.units[0])
+            host.send(host.writes(1, bytes(BLOCK), options=options))
+            await wait_until(lambda: len(host.units[0].tasks) == 1, what="the write stalls")
+            host.send(host.reads(0, lun=1))
+            assert isinstance(await host.receive(), DataInPdu)
+
+            disk.thaw()
+            response = await host.receive()
+            assert isinstance(response, ScsiResponsePdu) and response.status == ScsiStatus.GOOD
 
     run_on_array_loop(test)
 

@@ -12,8 +12,9 @@ import pytest
 from storage_model.volume import MediumFailure
 from target.runtime import eager
 from target.volumes import file_volume
-from target.volumes.file_system import RWF_NOWAIT, is_on_memory_fs
+from target.volumes.file_system import RWF_NOWAIT, PageCache, is_on_memory_fs
 from target.volumes.file_volume import FileVolume
+from tests.support import handoff_loop
 
 SIZE = 1 << 20
 
@@ -184,6 +185,30 @@ async def test_write_takes_a_thread_only_if_a_partly_written_page_is_not_cached(
     await write_in_callback(disk, offset, data)
     assert [call for call in calls.take() if call[0] != "preadv"] == [("pwrite", is_inline)]
     assert disk.path.read_bytes()[: offset + length + 512] == bytes(offset) + data + bytes(512)
+
+
+@pytest.mark.parametrize(("method", "system_call"), [("read", "preadv"), ("file_range_now", "sendfile")])
+def test_event_loop_continues_while_a_cached_read_blocks(method, system_call, tmp_path, monkeypatch):
+    """A hit can start the readahead, which waits for a hung disk."""
+    monkeypatch.setattr(file_volume, "is_on_memory_fs", lambda descriptor: False)
+    monkeypatch.setattr(PageCache, "is_cached", lambda cache, offset, length: True)
+    has_recovered = threading.Event()
+
+    def block(*arguments):
+        assert has_recovered.wait(10)
+        return 4096
+
+    async def main(loop):
+        volume = FileVolume.open(tmp_path / "v.img", SIZE, create=True)
+        monkeypatch.setattr(os, system_call, block)
+        loop.call_soon(has_recovered.set)
+        if method == "read":
+            assert await volume.read(0, 4096) == bytes(4096)
+        else:
+            assert volume.file_range_now(0, 4096) is None
+        await volume.close()
+
+    handoff_loop.run(main)
 
 
 async def test_partial_page_write_takes_a_thread_without_rwf_nowait(disk, calls):

@@ -136,6 +136,33 @@ def test_slow_disk_gets_individual_reads_until_it_recovers(
     run(main)
 
 
+def test_batch_that_times_out_in_a_blocked_cache_read_completes_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main(loop: HandoffLoop) -> None:
+        disk = ColdDisk(tmp_path / "v.img", monkeypatch)
+        results: list[object] = []
+        has_timed_out = threading.Event()
+
+        def read_cached(descriptor: int, buffers: Sequence[bytearray], offset: int) -> int:
+            assert not disk.waited_for or has_timed_out.wait(20)
+            return disk.read_cached(descriptor, buffers, offset)
+
+        def on_done(result: object) -> None:
+            results.append(result)
+            has_timed_out.set()
+
+        monkeypatch.setattr(file_system, "read_cached", read_cached)
+        monkeypatch.setattr(uncached_reads, "BATCH_TIMEOUT_SECONDS", 0.05)
+        assert disk.volume.submit_reads([(2 * PAGE, PAGE), (7 * PAGE, PAGE)], on_done)
+        await wait_until(has_timed_out.is_set, what="the batch to time out")
+        await wait_until(lambda: disk.submit(7) is not None, what="a batch to be accepted again")
+        assert [type(result) for result in results] == [NotStarted] and disk.waited_for == [2]
+        await disk.volume.close()
+
+    run(main)
+
+
 async def test_single_read_waits_for_a_slow_disk(disk: ColdDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     """The general path submits single reads, and cannot retry them."""
     monkeypatch.setattr(uncached_reads, "BATCH_TIMEOUT_SECONDS", 0)

@@ -23,9 +23,14 @@ class ColdDisk(FakeDisk):
         super().__init__(size_bytes)
         self.enable_fast_path()
         self.pending: list[tuple[Sequence[tuple[int, int]], Callable[[Any], None]]] = []
+        self.during_miss: Callable[[], object] = lambda: None
+        """The work that another thread does while a read of an odd block is blocked."""
 
     def _read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
-        return None if offset_bytes // BLOCK % 2 else super()._read_now(offset_bytes, length_bytes)
+        if offset_bytes // BLOCK % 2:
+            self.during_miss()
+            return None
+        return super()._read_now(offset_bytes, length_bytes)
 
     def submit_reads(self, extents: Sequence[tuple[int, int]], done: Callable[[Any], None]) -> bool:
         self.pending.append((extents, done))
@@ -50,15 +55,20 @@ async def pair() -> AsyncIterator[ActiveActive]:
         yield pair
 
 
-def submit(site: Site, *lbas: int) -> "asyncio.Future[Any]":
+async def submit(site: Site, *lbas: int) -> "asyncio.Future[Any]":
     result = asyncio.get_running_loop().create_future()
     assert site.volume.submit_reads([(lba * BLOCK, BLOCK) for lba in lbas], result.set_result)
+    await asyncio.sleep(0)  # the batch starts in the next iteration
     return result
 
 
+def get_disk(site: Site) -> ColdDisk:
+    assert isinstance(site.disk.volume, ColdDisk)
+    return site.disk.volume
+
+
 def complete_disk_read(site: Site, result: Sequence[bytes] | Exception | None = None) -> None:
-    volume = site.disk.volume
-    assert isinstance(volume, ColdDisk)
+    volume = get_disk(site)
     ((extents, done),) = volume.pending
     done(result or [volume.contents(offset, length) for offset, length in extents])
 
@@ -71,7 +81,7 @@ def count_confirms(pair: ActiveActive) -> int:
 async def test_batch_is_confirmed_once_after_the_disk_has_read_it(pair: ActiveActive, name: str) -> None:
     site = getattr(pair, name)
     before = count_confirms(pair)
-    reading = submit(site, 3, 0, 1, 1)
+    reading = await submit(site, 3, 0, 1, 1)
     await pair.quiet()
     assert count_confirms(pair) == before
     complete_disk_read(site)
@@ -80,7 +90,7 @@ async def test_batch_is_confirmed_once_after_the_disk_has_read_it(pair: ActiveAc
 
 
 async def test_write_to_p_vol_waits_for_an_overlapping_disk_read(pair: ActiveActive) -> None:
-    reading = submit(pair.a, 0, 1)
+    reading = await submit(pair.a, 0, 1)
     writing = asyncio.create_task(write(pair.a, 1, "new"))
     assert await write(pair.a, 0, "new")
     await pair.quiet()
@@ -90,7 +100,7 @@ async def test_write_to_p_vol_waits_for_an_overlapping_disk_read(pair: ActiveAct
 
 
 async def test_data_from_before_a_takeover_is_read_again(pair: ActiveActive) -> None:
-    reading = submit(pair.b, 0, 1)
+    reading = await submit(pair.b, 0, 1)
     pair.witness.set_reachable_from(pair.b)
     pair.wire.cut()
     assert await write(pair.b, 1, "new") and pair.b.replica.state is PairState.PSUE
@@ -99,20 +109,20 @@ async def test_data_from_before_a_takeover_is_read_again(pair: ActiveActive) -> 
 
 
 async def test_batch_with_a_medium_error_is_read_again(pair: ActiveActive) -> None:
-    reading = submit(pair.a, 0, 1)
+    reading = await submit(pair.a, 0, 1)
     complete_disk_read(pair.a, MediumFailure("bad sector"))
     assert await reading == [block("zero"), block("one")]
 
 
 async def test_batch_that_the_disk_gives_up_is_returned_for_individual_retries(pair: ActiveActive) -> None:
-    reading = submit(pair.a, 1, 3)
+    reading = await submit(pair.a, 1, 3)
     complete_disk_read(pair.a, NotStarted())
     assert isinstance(await reading, NotStarted)
     assert pair.a.replica.range_lock.is_free([(0, 4 * BLOCK)])
 
 
 async def test_disk_watchdog_ends_a_stalled_read(pair: ActiveActive) -> None:
-    reading = submit(pair.a, 1)
+    reading = await submit(pair.a, 1)
     watchdog = pair.a.replica.watched_disk
     for _ in range(DISK_IO_TIMEOUT_TICKS + 1):
         watchdog.tick()
@@ -120,3 +130,39 @@ async def test_disk_watchdog_ends_a_stalled_read(pair: ActiveActive) -> None:
     assert watchdog.is_stalled and (isinstance(result, InTransition) or result == [block("one")])
     complete_disk_read(pair.a)
     assert not watchdog.is_stalled and pair.a.replica.range_lock.is_free([(BLOCK, BLOCK)])
+
+
+async def test_submit_leaves_the_disk_to_a_later_callback(pair: ActiveActive) -> None:
+    """The fast path cannot continue in another thread while it submits a batch."""
+    get_disk(pair.a).during_miss = pytest.fail
+    assert pair.a.volume.submit_reads([(BLOCK, BLOCK)], lambda result: None)
+
+    get_disk(pair.a).during_miss = lambda: None
+    await pair.quiet()
+    complete_disk_read(pair.a)
+
+
+async def test_disk_watchdog_ends_a_read_that_blocks_on_the_event_loop(pair: ActiveActive) -> None:
+    watchdog = pair.a.replica.watched_disk
+    stalled = []
+
+    def pass_timeout() -> None:
+        for _ in range(DISK_IO_TIMEOUT_TICKS + 1):
+            watchdog.tick()
+        stalled.append(watchdog.is_stalled)
+
+    get_disk(pair.a).during_miss = pass_timeout
+    result = await (await submit(pair.a, 1))
+    assert stalled == [True] and not get_disk(pair.a).pending
+    assert isinstance(result, InTransition) or result == [block("one")]
+
+
+async def test_batch_is_returned_if_a_write_starts_while_a_read_blocks(pair: ActiveActive) -> None:
+    """The later reads of the batch may have seen data that the peer lacks."""
+    lock = pair.a.replica.range_lock
+    written = [(2 * BLOCK, BLOCK)]
+    get_disk(pair.a).during_miss = lambda: lock.try_acquire(written)
+
+    reading = await submit(pair.a, 1, 2)
+    assert reading.done() and isinstance(reading.result(), NotStarted)
+    lock.release(written)
