@@ -878,7 +878,8 @@ class FileVolume:
     async def _run_in_thread(self, work: Callable[[], _T], *, writes: bool, threads: WorkerThreads | None = None) -> _T:
         if self._descriptor < 0:
             raise MediumFailure(f"{self.path} is closed")
-        self.handle.raise_if_dead()
+        if self.handle.death:  # saves a Python call for each request
+            self.handle.raise_if_dead()
         if self._stale_pages.ranges:
             work = partial(self._stale_pages.evict_and_run, work)
 
