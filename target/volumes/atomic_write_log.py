@@ -10,7 +10,7 @@ still receives the atomic writes of its peer, which ``MirroredWriteLog`` logs in
 """
 
 import os
-from asyncio import Lock
+from asyncio import Lock, to_thread
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -147,8 +147,10 @@ class MirroredWriteLog:
 
     async def replay(self, volume: Volume, epoch: int | None) -> None:
         """Complete the write that was interrupted in ``epoch``, and delete any record. Call before the first read."""
-        if not self._path.exists() or _is_empty(self._path):
+        # The check has no deadline, because a slow state directory is no failure of the volume's disk.
+        if not await to_thread(self._has_record):
             return
+
         record = await self._run(partial(self._load, epoch))
         if record is not None:
             await volume.write(*record, fua=True)
@@ -159,6 +161,9 @@ class MirroredWriteLog:
             return await access_store(self._path, work, CHANGE_TIMEOUT_SECONDS)
         except (OSError, UserError) as error:
             raise MediumFailure(f"{self._path}: {error}") from error
+
+    def _has_record(self) -> bool:
+        return self._path.exists() and not _is_empty(self._path)
 
     def _save(self, record: bytes) -> None:
         descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)

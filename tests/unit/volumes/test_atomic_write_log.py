@@ -1,10 +1,12 @@
 """WRITE ATOMIC is all or nothing (SBC-4 4.29) after a crash at any byte, and changes nothing if the disk fails."""
 
+import asyncio
 import errno
 import os
 import signal
 import subprocess
 import sys
+import threading
 from contextlib import suppress
 from pathlib import Path
 
@@ -326,3 +328,18 @@ async def test_mirrored_write_is_replayed_only_if_it_was_interrupted_in_the_curr
     await MirroredWriteLog(tmp_path / "log").replay(volume, epoch)
     assert await volume.read(512, len(data)) == (data if is_replayed else bytes(len(data)))
     assert not (tmp_path / "log").read_bytes()
+
+
+async def test_event_loop_continues_while_the_check_for_a_mirrored_write_blocks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    has_recovered = threading.Event()
+
+    def block(path: Path) -> bool:
+        assert has_recovered.wait(5)
+        return False
+
+    asyncio.get_running_loop().call_soon(has_recovered.set)
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "exists", block)
+        await MirroredWriteLog(tmp_path / "log").replay(MemoryVolume(4096), 7)
