@@ -102,7 +102,7 @@ class SideFileDirectory:
 
     @property
     def is_stalled(self) -> bool:
-        """True while the disk blocks a write to a side file."""
+        """True while the disk blocks I/O to a side file."""
         return bool(self._files) and any(file.is_stalled for file in self._files)
 
     def list_files(self) -> list[FileVolume]:

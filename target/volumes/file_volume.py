@@ -33,6 +33,7 @@ from contextlib import suppress
 from functools import cached_property, partial
 from itertools import starmap
 from pathlib import Path
+from threading import get_ident
 from time import monotonic
 from typing import Final, TypeVar
 
@@ -93,6 +94,8 @@ _STALL_SECONDS: Final = 0.02
 _STALL_BACKOFF_SECONDS = 1.0
 _HUNG_SECONDS = 1.0
 """A write that has waited for a worker thread, or run in one, for longer counts as hung."""
+_HUNG_READ_SECONDS = 4.0
+"""The same for a read that has started. Unlike a write, it waits for its turn at a disk that is only busy."""
 _PAGE_OFFSET_MASK: Final = 4095
 _NO_SPACE_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 _READING: Final = "inline read"
@@ -160,6 +163,8 @@ class FileVolume:
         self._is_writing_inline = False  # other callbacks see True only if another thread has taken over the loop
         self._inline_write_done: asyncio.Event | None = None  # created by close() to wait for an inline write
         self._changing_since: dict[Callable[[], None], float] = {}  # by write: when it was queued or started
+        self._reading_since: dict[int, float] = {}  # by worker thread: when its read started
+        self._inline_read_since = 0.0  # valid while ``_READING`` is one of the ``_inline_blockers``
         self._durable_writes: set[Callable[[], None]] = set()  # queued or running
 
         self._extents = FileExtents(descriptor, block_length)
@@ -301,7 +306,12 @@ class FileVolume:
 
     @property
     def is_stalled(self) -> bool:
-        """True while the disk blocks a write, in a callback of the event loop or in a worker thread."""
+        """True while the disk blocks a read or write, in a callback of the event loop or in a worker thread."""
+        if _READING in self._inline_blockers and monotonic() - self._inline_read_since > _HUNG_READ_SECONDS:
+            return True
+        if (reads := self._reading_since.copy()) and monotonic() - min(reads.values()) > _HUNG_READ_SECONDS:
+            return True
+
         if not self.is_writing:
             return False
         now = monotonic()
@@ -449,14 +459,17 @@ class FileVolume:
         if blockers:
             return 0
 
+        # This comes first, because the loop can move to another thread as soon as the call is registered.
+        self._inline_read_since = started = monotonic()
+        blockers.add(_READING)
+
         # This is Handoff.watch_call, inlined for speed.
-        call = (self, monotonic())
+        call = (self, started)
         if (handoff := self._handoff) is not None:
             handoff.blocking_calls.append(call)
             if handoff.is_monitor_idle:
                 handoff.wake_monitor()
 
-        blockers.add(_READING)
         try:
             done = read(self._descriptor, wanted, offset_bytes)
         except OSError as error:  # the caller falls back to a blocking read, which reports any real error
@@ -905,10 +918,15 @@ class FileVolume:
 
     def _read_bytes(self, offset_bytes: int, length_bytes: int) -> Buffer:
         """Read a range. The usual case is one pread, which avoids zero-filling a buffer."""
+        thread = get_ident()
+        self._reading_since[thread] = monotonic()
         try:
             data = os.pread(self._descriptor, length_bytes, offset_bytes)
         except OSError as error:
             raise MediumFailure(f"{self.path}: {error.strerror}", offset_bytes=offset_bytes) from error
+        finally:
+            del self._reading_since[thread]
+
         if len(data) == length_bytes:
             return data
         buffer = bytearray(length_bytes)
@@ -917,12 +935,17 @@ class FileVolume:
         return buffer
 
     def _read_all(self, view: memoryview, offset_bytes: int) -> None:
+        thread = get_ident()
         done = 0
         while done < len(view):
+            self._reading_since[thread] = monotonic()
             try:
                 count = os.preadv(self._descriptor, [view[done:]], offset_bytes + done)
             except OSError as error:
                 raise MediumFailure(f"{self.path}: {error.strerror}", offset_bytes=offset_bytes + done) from error
+            finally:
+                del self._reading_since[thread]
+
             if count == 0:  # the file was truncated externally
                 raise MediumFailure(f"{self.path} is shorter than the volume", offset_bytes=offset_bytes + done)
             done += count

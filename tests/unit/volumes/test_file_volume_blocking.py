@@ -5,6 +5,7 @@ import errno
 import os
 import tempfile
 import threading
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -206,6 +207,40 @@ def test_event_loop_continues_while_a_cached_read_blocks(method, system_call, tm
             assert await volume.read(0, 4096) == bytes(4096)
         else:
             assert volume.file_range_now(0, 4096) is None
+        await volume.close()
+
+    handoff_loop.run(main)
+
+
+@pytest.mark.parametrize("place", ["event loop", "thread after a miss", "thread"])
+def test_read_that_hangs_counts_as_a_stall(place, tmp_path, monkeypatch):
+    """Otherwise health is silent, and volume move waits in vain for the read."""
+    monkeypatch.setattr(file_volume, "is_on_memory_fs", lambda descriptor: False)
+    has_started = threading.Event()
+    has_recovered = threading.Event()
+
+    def block(system_call, *arguments):
+        if arguments[3:] == (RWF_NOWAIT,) and place != "event loop":
+            raise BlockingIOError
+        has_started.set()
+        assert has_recovered.wait(10)
+        return system_call(*arguments)
+
+    async def main(loop):
+        volume = FileVolume.open(tmp_path / "v.img", SIZE, create=True)
+        monkeypatch.setattr(os, "pread", partial(block, os.pread))
+        monkeypatch.setattr(os, "preadv", partial(block, os.preadv))
+        reading = asyncio.create_task(volume.read(0, SIZE if place == "thread" else 4096))
+        try:
+            await asyncio.to_thread(has_started.wait, 10)
+            assert not volume.is_stalled, "the read is only slow"
+            monkeypatch.setattr(file_volume, "_HUNG_READ_SECONDS", 0.0)
+            assert volume.is_stalled
+        finally:
+            has_recovered.set()
+
+        await reading
+        assert not volume.is_stalled
         await volume.close()
 
     handoff_loop.run(main)
