@@ -26,7 +26,7 @@ from target.snapshots.side_file import bitmap_bytes
 from target.volumes.companion_files import SIDE_DIRECTORY_SUFFIX
 from target.volumes.file_system import sync_parent_directory
 from target.volumes.file_volume import FileVolume
-from target.volumes.store_access import access_store
+from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
 
 log = logging.getLogger("pairvol.snapshot")
 
@@ -92,6 +92,7 @@ class SideFileDirectory:
         self._obsolete: list[Path] = []
         self._unclaimed: dict[int, FileVolume] = {}  # opened by scan, by number
         self._directory_thread = WorkerThreads(1, "snapshots")  # serialises the changes of the directory
+        self._busy_since: float | None = None  # when the work in that thread started
         self._files: WeakSet[FileVolume] = WeakSet()
         self._deletion_lock = threading.Lock()
         self._free_bytes = 0
@@ -102,7 +103,9 @@ class SideFileDirectory:
 
     @property
     def is_stalled(self) -> bool:
-        """True while the disk blocks I/O to a side file."""
+        """True while the disk blocks I/O to a side file, or a change of the directory."""
+        if (since := self._busy_since) is not None and time.monotonic() - since > CHANGE_TIMEOUT_SECONDS:
+            return True
         return bool(self._files) and any(file.is_stalled for file in self._files)
 
     def list_files(self) -> list[FileVolume]:
@@ -300,8 +303,15 @@ class SideFileDirectory:
         self._directory_thread.abandon()
 
     async def _run(self, work: Callable[[], _T]) -> _T:
+        def run_timed() -> _T:
+            self._busy_since = time.monotonic()
+            try:
+                return work()
+            finally:
+                self._busy_since = None
+
         try:
-            return await self._directory_thread.run(work)
+            return await self._directory_thread.run(run_timed)
         except OSError as error:
             kind = SpaceExhausted if error.errno in (errno.ENOSPC, errno.EDQUOT) else MediumFailure
             raise kind(f"{error.filename or self.directory}: {error.strerror}") from error

@@ -323,8 +323,8 @@ class SiteVolume:
     async def _erase_snapshots(self) -> None:
         if (served := self._array.volumes.get(self.name)) is not None:
             with suppress(StoreUnresponsive):  # the side files stay on a hung disk, like the volume's file
-                await served.check_responds()
-                await self._array.snapshots.erase(self.name, "the volume was removed")
+                erase = partial(self._array.snapshots.erase, self.name, "the volume was removed")
+                await served.run_while_responding(erase)
 
     async def _forget_recovery_state(self) -> None:
         """Delete the volume's snapshots and restore. This precedes its removal, after which nothing would resume it."""

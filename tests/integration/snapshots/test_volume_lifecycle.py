@@ -7,7 +7,7 @@ import stat
 import threading
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -24,6 +24,7 @@ from target.array.backends import is_stalled
 from target.array.snapshot_operations import create_snapshot
 from target.cli.check import check_start
 from target.health.monitor import HealthMonitor
+from target.management.reconcile.site_volume import SiteVolume
 from target.scsi.unit.background_operation import BackgroundOperation
 from target.scsi.unit.task import ScsiTask
 from target.snapshots.file_store import SideFileDirectory
@@ -385,6 +386,31 @@ async def test_write_that_hangs_in_a_side_file_counts_as_a_stall_of_the_volume(
             resumed.set()
         await write
         assert not array.volumes["v"].is_stalled
+
+
+@pytest.mark.parametrize("is_hung", [False, True])
+async def test_removal_waits_for_the_deletion_of_side_files_unless_their_disk_hangs(
+    is_hung: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The removal holds the locks that every other change of the configuration needs."""
+
+    def delete_late(directory: SideFileDirectory, number: int) -> None:
+        resumed.wait(10 if is_hung else 0.1)
+        delete_now(directory, number)
+
+    resumed = threading.Event()
+    delete_now = SideFileDirectory.delete_now
+    async with running(tmp_path) as array:
+        await snapshot_and_overwrite(array)
+        monkeypatch.setattr("target.array.served_volume.SLOW_WRITE_SECONDS", 0.01)
+        monkeypatch.setattr("target.snapshots.file_store.CHANGE_TIMEOUT_SECONDS", 0.05 if is_hung else 10.0)
+        monkeypatch.setattr(SideFileDirectory, "delete_now", delete_late)
+        try:
+            assert await asyncio.wait_for(SiteVolume(array, Mock(), "v").try_erase(), 5)
+            assert array.volumes["v"].is_stalled == is_hung
+            assert any(tmp_path.glob("v.img.*/*")) == is_hung
+        finally:
+            resumed.set()
 
 
 async def test_change_after_a_cancelled_start_invalidates_the_snapshots(
