@@ -256,6 +256,10 @@ class SiteVolume:
         store_bytes, is_extendable = await self.measure_store()
         if is_extendable:
             size_bytes = max(size_bytes, store_bytes)  # unlike a device, a file is always served in full
+
+            # The growth holds the reloader's lock without a deadline. This check has one, and also writes to the disk.
+            await self.check_file_size(size_bytes)
+
         record = self._require_record()
         await self._write(replace(record, settings=replace(record.settings, size_bytes=size_bytes)))
 

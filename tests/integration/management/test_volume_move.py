@@ -313,6 +313,23 @@ async def test_commands_refuse_a_disk_that_replication_has_declared_stalled(
 
 
 @pytest.mark.slow
+async def test_growth_that_finds_its_disk_hung_blocks_no_other_change(
+    on_disk: HandWrittenSites, disk: Path, require_tool: Callable[[str], str]
+) -> None:
+    b = on_disk.b
+    await on_disk.cut()
+    await manage(on_disk.a.state, "volume grow", name="data", size="5M")
+
+    with frozen(require_tool("fsfreeze"), disk):
+        async with asyncio.timeout(15):
+            on_disk.cable.restore()
+            await wait_for_blocked_thread(b)
+            await manage(b.state, "volume add", name="other", size="1M", mode="local")
+
+    await wait_until(lambda: (disk / "data.vol").stat().st_size == 5 << 20, within=30, what="the growth")
+
+
+@pytest.mark.slow
 async def test_disk_that_hangs_during_a_restore_is_replaced(
     disk: Path, tmp_path: Path, require_tool: Callable[[str], str]
 ) -> None:
