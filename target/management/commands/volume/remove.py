@@ -232,7 +232,8 @@ def find_imposed_removal(context: Context, name: str) -> Removal | None:
 
 
 async def _is_empty(context: Context, name: str) -> bool:
-    return await scan_content(context.array.volumes[name].store) is Content.EMPTY
+    served = context.array.volumes[name]
+    return await served.run_while_responding(lambda: scan_content(served.store)) is Content.EMPTY
 
 
 async def _check_erasable(context: Context, volume: SiteVolume) -> None:
