@@ -240,6 +240,16 @@ async def snapshot_at_b(at: ArrayUnderTest, verb: str, snapshot: str) -> JsonObj
     return await manage(at.state, f"snapshot {verb}", name="data", snapshot=snapshot, site=SERIALS["b"], force=True)
 
 
+async def test_replica_with_a_snapshot_returns_to_its_former_file(managed: HandWrittenSites) -> None:
+    b = managed.b
+    await managed.mirroring()
+    former = (await replace(b, b, force=True))["old"]
+    await snapshot_at_b(b, "create", "nightly")
+
+    assert (await replace(b, b, file=former, force=True))["state"] == "in sync"
+    assert (await snapshot_at_b(b, "create", "later"))["state"] == "valid"
+
+
 async def wait_for_blocked_thread(array: ArrayUnderTest) -> None:
     """Wait until a thread of ``array`` waits for the thaw of a file system."""
 
