@@ -149,11 +149,7 @@ class PairAssembly:
             replica, group, reservations, PeerCommands(server, unit), self.get_group, self.on_regrouped
         )
 
-        if isinstance(volume, SnapshotVolume):
-            volume.chain.read_from_peer = control.pair.s_vol.snapshot_reads.read_from_peer
-        unit.identity = UnitIdentity(replica.wwid)
-        unit.pair = control
-        unit.volume = PairedVolume(replica, control.pair.p_vol, control.pair.s_vol)
+        _route_through_pair(unit, volume, control)
         return control
 
     def _announce_wwid(self, unit: LogicalUnit, replica: Replica) -> None:
@@ -164,3 +160,12 @@ class PairAssembly:
         """Return True if the peer has port groups of its own, or has not reported them since this array started."""
         peer_groups = self.server.peer_port_groups
         return not peer_groups or peer_groups.has_groups_outside(self.server.port_groups)
+
+
+def _route_through_pair(unit: LogicalUnit, volume: Volume, control: PairControl) -> None:
+    """Give ``unit`` the pair's WWID and data path, and let the snapshots of ``volume`` read from the peer."""
+    if isinstance(volume, SnapshotVolume):
+        volume.chain.read_from_peer = control.pair.s_vol.snapshot_reads.read_from_peer
+    unit.identity = UnitIdentity(control.replica.wwid)
+    unit.pair = control
+    unit.volume = PairedVolume(control.replica, control.pair.p_vol, control.pair.s_vol)
