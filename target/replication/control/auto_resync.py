@@ -175,20 +175,20 @@ async def _check_image_room(replica: Replica, due: Sequence[Replica]) -> str:
 
 async def _probe_peer(replica: Replica) -> str:
     """Send a region's worth of data, and have the peer write and flush its disk. Return the failure, or ""."""
-    region = replica.dirty.next_out_of_sync(0)
-    if region is None:
-        return ""  # a write that the link or the disk had failed would have left a dirty region
     if replica.record.effective_fence is FenceLevel.DATA and not replica.peer.is_suspended:
         # The S-VOL ignores probes until it knows that the pair is suspended. It normally learns that with the first
         # unmirrored write, but this fence level allows none.
         await peer_requests.send_suspended(replica)
 
+    # After a handover from a failed disk, only the peer may have dirty regions. The flush then tests that disk.
+    reply = None
     try:
-        with replica.link.scheduler.transfer(replica.identity.name, Traffic.COPY) as transfer:
-            await transfer.admit(REGION_BYTES)
-            write = replica.make_frame(FrameType.DISK_PROBE, region * REGION_BYTES, payload=bytes(REGION_BYTES))
-            reply = await replica.link.request(write)
-        if reply.flags == Answer.DONE:
+        if (region := replica.dirty.next_out_of_sync(0)) is not None:
+            with replica.link.scheduler.transfer(replica.identity.name, Traffic.COPY) as transfer:
+                await transfer.admit(REGION_BYTES)
+                write = replica.make_frame(FrameType.DISK_PROBE, region * REGION_BYTES, payload=bytes(REGION_BYTES))
+                reply = await replica.link.request(write)
+        if reply is None or reply.flags == Answer.DONE:
             reply = await replica.link.request(replica.make_frame(FrameType.DISK_PROBE, flags=WriteFlag.FUA))
     except LinkDown as error:
         return f"the link failed during a test write: {error}"

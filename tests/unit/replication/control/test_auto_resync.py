@@ -288,3 +288,20 @@ async def test_no_member_is_resynced_while_another_awaits_the_choice_of_its_sour
         assert StatusFlag.SPLIT_BRAIN in group.b.members["log"].control.status().flags
         assert group.b.members["data"].replica.state is PairState.PSUE
         assert group.a.members["data"].stored(3) != "only at B"
+
+
+async def test_resync_without_dirty_regions_waits_for_the_stalled_disk_of_its_target() -> None:
+    pair = await mirroring()
+    ticks: asyncio.Queue[None] = asyncio.Queue()
+    pair.a.array.enable_auto_resync(lambda seconds: ticks.get())
+    await pair.disconnect()
+    watchdog = pair.b.replica.watched_disk
+    watchdog._timed_out_count = 1
+
+    await pair.connect()
+    assert pair.a.replica.state is PairState.PSUE and not pair.a.replica.is_in_doubt
+
+    watchdog._timed_out_count = 0
+    ticks.put_nowait(None)
+    await pair.until(PairState.PAIR)
+    await pair.stop()
