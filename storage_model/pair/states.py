@@ -155,6 +155,7 @@ class Refusal(Enum):
     MISMATCHED = (0x5, 0x8036, "the resync would overwrite regions in which a verify has found different data")
     MAY_HAVE_DATA = (0x5, 0x8039, "the volume that would become the secondary is too large to check, and may have data")
     HALF_COPIED = (0x5, 0x803B, "the data of the volume is from a copy that never finished")
+    STORE_GONE = (0x5, 0x803C, "the file system or device of a replica's store is gone")
     PEER_UNREACHABLE = (0x2, 0x8010, "{peer} is unreachable")
     IN_DOUBT = (0x2, 0x8011, "an earlier change of this pair is in doubt")
     NO_VOTE = (0x2, 0x8012, "{peer} did not confirm the change in time")

@@ -169,6 +169,7 @@ class ServedPair:
                 throttle=throttle,
                 is_busy=lambda replica: _may_have_lost_writes(replica) or is_reloading(),
                 on_changed=self._on_replica_changed,
+                is_store_gone=lambda: isinstance(self._store, FileVolume) and bool(self._store.handle.death),
                 log_write=storage.open_write_log(backend).logging,
             )
         except BaseException:

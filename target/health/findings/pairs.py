@@ -147,7 +147,8 @@ def suggest_resync(view: VolumeView, condition: str = "", source: str = "", loss
     ``loss`` names the data that the resync discards.
     """
     assert view.status is not None
-    if view.have_both_taken_over:
+    has_dead_store = any(each is not None and each.store_problem for each in (view.volume, view.remote))
+    if view.have_both_taken_over or has_dead_store:
         return ()
 
     condition = condition or ("" if view.has(StatusFlag.LINK_UP) else f"Once {view.peer} is connected")

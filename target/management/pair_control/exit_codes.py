@@ -39,6 +39,7 @@ _REJECTED = frozenset(
         Refusal.VOLUMES_DIFFER,
         Refusal.FENCES_DIFFER,
         Refusal.OFFLINE,
+        Refusal.STORE_GONE,
         Refusal.NOT_QUORUM,
         Refusal.NOT_ADMIN,
         Refusal.PEER_UNREACHABLE,

@@ -52,6 +52,7 @@ _DEFAULT_HINTS = {
     Refusal.OWNED: "; the primary moves when a host of the other site wins a RESERVE",
     Refusal.VOLUMES_DIFFER: "; see the array logs for the difference, and make both configurations match",
     Refusal.RECORD_LOST: "; only the surviving replica can be the source; see pairvol status at its site",
+    Refusal.STORE_GONE: "; see pairvol health for the site and the repair",
     Refusal.OFFLINE: "; see pairvol health for the cause and the commands that repair it",
     Refusal.STALE: "; to use it anyway, run pairvol pair resync {group} --from SITE --incomplete",
     Refusal.RESERVED: "; release them from the hosts first (PERSISTENT RESERVE OUT, CLEAR)",

@@ -91,6 +91,7 @@ class PairAssembly:
         throttle: Throttle,
         is_busy: Callable[[Replica], bool],
         on_changed: Callable[[Replica], None],
+        is_store_gone: Callable[[], bool] = lambda: False,
         log_write: LogWrite = skip_logging,
     ) -> PairControl:
         """Build a replica on ``volume`` in its group, and route the I/O and reservations of ``unit`` through it.
@@ -103,6 +104,7 @@ class PairAssembly:
 
         hooks = ReplicaHooks(
             is_busy=lambda: unit.operation is not None or unit.is_restoring or is_busy(replica),
+            is_store_gone=is_store_gone,
             has_peer_paths=self._has_peer_paths,
             list_hosts=lambda: server.attachments.list_users(unit),
             list_attached_hosts=lambda: server.attachments.list_hosts(unit.lun),

@@ -376,6 +376,8 @@ class SecondaryVolume:
         region that is unreadable. Only the resync can repair either.
         """
         replica = self._replica
+        if replica.hooks.is_store_gone():
+            raise MediumFailure("the file system or device of the store is gone")
         if replica.disk_health.has_lost_writes or replica.record.is_s_vol_writable:
             return
         # In a probe, FUA requests the flush instead of a rewrite.

@@ -91,6 +91,8 @@ class ReplicaHooks:
     is_busy: Callable[[], bool] = lambda: False
     """Returns True while mirroring must not start: SANITIZE or FORMAT UNIT is running or has failed, a reload is
     changing the pair, a snapshot is being restored, or it is not yet known whether a crash of the array lost writes."""
+    is_store_gone: Callable[[], bool] = lambda: False
+    """Returns True from the loss of the store's file system or device until the store is reopened."""
     has_peer_paths: Callable[[], bool] = lambda: False
     """Returns True if hosts may have paths to the peer that ALUA can distinguish from those to this array."""
     list_hosts: Callable[[], Collection[ITNexus]] = tuple

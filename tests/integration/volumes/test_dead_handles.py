@@ -415,3 +415,24 @@ async def test_lost_side_file_costs_only_the_snapshots_that_need_it(site: Manage
     await site.manage("snapshot restore", name="db", snapshot="newer", force=True)
     data = (server.exported / "db.img").read_bytes()
     assert data.startswith(NEW) and data.startswith(OLD, FAR_LBA * 512)
+
+
+async def test_no_resync_starts_or_is_advised_while_the_store_is_gone(sites: ManagedSites, server: FileServer) -> None:
+    berlin = sites.berlin
+    paris = sites.paris
+    await berlin.manage("volume add", name="db", size="4MiB", mode="active/active", file=str(server.path / "db.img"))
+    await wait_for_health(berlin, is_healthy)
+    session = await fill(paris)
+    assert await send(session, write_cdb(8, 8), NEW) == 0
+
+    await server.crash()
+    await wait_until(lambda: "resync postponed" in paris.log or "-> copying" in paris.log, within=30, what="an attempt")
+    health = await wait_for_health(paris, IS_GONE, within=30)
+    assert not any("pair resync" in command for command in list_commands(health))
+    for site in berlin, paris:
+        result = await site.cli("pair", "resync", "db", "--from", "paris", "--accept", "data:db")
+        assert result.status and "of a replica's store is gone" in result.error, result
+    assert "-> copying" not in paris.log
+
+    await server.start()
+    await wait_for_health(berlin, is_healthy, within=30)
