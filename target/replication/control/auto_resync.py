@@ -14,7 +14,7 @@ Groups take turns (``resync_queue``), unless they have a quorum volume or their 
 """
 
 import logging
-from asyncio import create_task
+from asyncio import Task, create_task
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 
@@ -230,6 +230,7 @@ class AutoResync:
         self._requests = requests
         self._queue = queue
         self._is_queued = False
+        self._slot_keeper: Task[None] | None = None
         self._sleep = sleep
         self.backoff = ResyncBackoff(sleep)
 
@@ -286,7 +287,8 @@ class AutoResync:
 
     async def _resync_in_turn(self) -> bool:
         """Run :meth:`_resync_all` with a slot of the queue if it needs one. The slot is held until the copies end."""
-        if not self._must_queue():
+        has_slot = self._slot_keeper is not None and not self._slot_keeper.done()
+        if has_slot or not self._must_queue():
             return await self._resync_all()
         if self._is_queued:
             return False  # another task is waiting for this group's slot
@@ -304,9 +306,9 @@ class AutoResync:
             raise
 
         # The copies continue in the background, so a task keeps the slot for them.
-        copying = create_task(self._changes.wait_until(lambda: not self._is_copying()))
-        copying.add_done_callback(lambda _: self._queue.release(ticket))
-        self._requests.tasks.add(copying)
+        self._slot_keeper = create_task(self._changes.wait_until(lambda: not self._is_copying()))
+        self._slot_keeper.add_done_callback(lambda _: self._queue.release(ticket))
+        self._requests.tasks.add(self._slot_keeper)
         return should_retry
 
     def _is_copying(self) -> bool:

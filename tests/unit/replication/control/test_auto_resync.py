@@ -9,6 +9,7 @@ from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb,
 from storage_model.protocol.link_frames import FrameType, StateFlag
 from storage_model.protocol.pair_status import StatusFlag
 from target.replication.replica.replica_group import ClosedGates
+from target.replication.resync.resync_queue import MAX_CONCURRENT_RESYNCS
 from tests.support.two_sites.array import Site, no_delay
 from tests.support.two_sites.link import answers_proposal, is_type
 from tests.support.two_sites.pairs import Group, Pair, refusal
@@ -304,4 +305,20 @@ async def test_resync_without_dirty_regions_waits_for_the_stalled_disk_of_its_ta
     watchdog._timed_out_count = 0
     ticks.put_nowait(None)
     await pair.until(PairState.PAIR)
+    await pair.stop()
+
+
+async def test_retries_of_a_resync_in_doubt_take_no_further_slots(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO")
+    pair = await mirroring()
+    ticks: asyncio.Queue[None] = asyncio.Queue()
+    pair.a.array.enable_auto_resync(lambda seconds: ticks.get())
+    pair.b.replica.hooks.is_busy = lambda: True
+    await pair.disconnect()
+    for _ in range(MAX_CONCURRENT_RESYNCS):
+        ticks.put_nowait(None)
+
+    await pair.connect()
+    assert pair.a.replica.is_in_doubt and ticks.empty()
+    assert "groups are resyncing" not in caplog.text
     await pair.stop()
