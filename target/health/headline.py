@@ -50,7 +50,7 @@ def _describe_cause(health: Health, effect: Finding) -> str:
         return effect.detail
     if effect.kind is Kind.NOT_LISTENING and effect.volumes:
         return effect.text
-    if effect.kind is Kind.DISK_UNREADABLE and effect.level is Level.NO_SERVICE:
+    if effect.kind in (Kind.DISK_FAILED, Kind.DISK_UNREADABLE) and effect.level is Level.NO_SERVICE:
         return effect.text
     if effect.kind is not Kind.NOT_SERVED:
         return ""

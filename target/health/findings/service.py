@@ -297,7 +297,8 @@ def check_disks(view: VolumeView) -> Iterator[Finding]:
             text = f"disk failed: {site} has lost writes"
             yield view.report(Kind.DISK_FAILED, text, detail, fix, site=site, since=since)
 
-        if volume.read_failure is not None:
+        is_explained = bool(volume.store_problem) and not is_paired
+        if volume.read_failure is not None and not is_explained:
             yield _report_read_failure(view, site, volume, volume.read_failure)
 
         if volume.is_file_deleted:
@@ -336,7 +337,9 @@ def _report_dead_store(view: VolumeView, site: str, problem: str, *, is_paired: 
     detail = f"{problem}; mount or connect the original again, and the array reopens it by itself"
     if is_paired:
         return view.report(Kind.DISK_FAILED, text, detail, *suggest_replacement(view, site), site=site)
-    return view.report(Kind.DISK_FAILED, text, f"{detail}. If it is lost, restart {site} for further advice", site=site)
+
+    detail += f". If it is lost, restart {site}: the volume then goes offline, and health shows how to recover it"
+    return view.report(Kind.DISK_FAILED, text, detail, site=site, level=Level.NO_SERVICE)
 
 
 def _report_deleted_file(view: VolumeView, site: str) -> Finding:

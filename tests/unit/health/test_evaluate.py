@@ -434,3 +434,13 @@ def test_unreadable_disk_of_the_only_current_replica_is_no_service_and_is_not_re
 
     assert health.format_headline() == "NO SERVICE at paris: disk reads fail at paris; not served: db"
     assert not health.findings[0].fixes
+
+
+@pytest.mark.parametrize("read_failure", [None, ReadFailure(0, is_whole_disk=True)])
+def test_unreplicated_volume_whose_store_is_gone_is_no_service(read_failure: ReadFailure | None) -> None:
+    gone = replace(DB, pair="", store_problem="db.img: Stale file handle", read_failure=read_failure)
+    health = evaluate_health(SiteFacts(PARIS.site, PARIS.serial, (gone,)), None, {}, 0.0)
+
+    cause = "disk failed: the file system or device of the store at paris is gone"
+    assert health.format_headline() == f"NO SERVICE at paris: {cause}; not served: db"
+    assert len(health.findings) == 1
