@@ -22,7 +22,7 @@ from target.health.findings.schedules import (
     check_unfinished_points,
     summarize_schedules,
 )
-from target.health.findings.service import check_disks, check_service
+from target.health.findings.service import check_disks, check_service, is_unreadable
 from target.health.findings.sites import (
     check_addresses,
     check_certificates,
@@ -192,12 +192,12 @@ def _summarize_volume(view: VolumeView) -> VolumeHealth:
     """Return the volume's row in the table of ``pairvol status``."""
     volume = view.volume
     status = view.status
+    service = Service.REFUSED if is_unreadable(view, volume) else volume.service
     if status is None:
         state = "offline" if volume.service is Service.OFFLINE else "not replicated"
-        return VolumeHealth(
-            volume.name, volume.lun, volume.size_bytes, "local", "", volume.group, (volume.service,), state
-        )
+        return VolumeHealth(volume.name, volume.lun, volume.size_bytes, "local", "", volume.group, (service,), state)
 
+    is_peer_unreadable = view.remote is not None and is_unreadable(view, view.remote)
     kind = "active/active" if status.is_active_active else "active/passive"
     return VolumeHealth(
         volume.name,
@@ -206,7 +206,7 @@ def _summarize_volume(view: VolumeView) -> VolumeHealth:
         QUORUM_DISK if view.has(StatusFlag.QUORUM) else kind,
         volume.pair,
         status.group_name,
-        (volume.service, view.peer_service),
+        (service, Service.REFUSED if is_peer_unreadable else view.peer_service),
         _describe_state(view, status),
         primary={PairRole.P_VOL: view.site, PairRole.S_VOL: view.peer}.get(status.role, ""),
         owner="" if status.owner is None else status.owner.initiator_name,

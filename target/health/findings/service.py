@@ -312,15 +312,24 @@ def check_disks(view: VolumeView) -> Iterator[Finding]:
             yield view.report(Kind.STALE_LUN_MAPPING, text, detail, *fixes, site=site)
 
 
+def is_unreadable(view: VolumeView, volume: VolumeFacts) -> bool:
+    """Return True if ``volume``, of either site, admits hosts but fails their reads."""
+    state = PairState.SMPL if view.status is None else view.status.replication_state
+    is_gone = bool(volume.store_problem) and state is PairState.SMPL
+    do_reads_fail = volume.read_failure is not None and volume.read_failure.is_whole_disk
+
+    # Only a pair that is in sync reads the data from the other site instead.
+    is_in_sync = view.is_replicating and state is PairState.PAIR
+    return volume.service is Service.READ_WRITE and (is_gone or do_reads_fail) and not is_in_sync
+
+
 def _report_read_failure(view: VolumeView, site: str, volume: VolumeFacts, failure: ReadFailure) -> Finding:
     if not failure.is_whole_disk:
         text = f"bad block: {site} cannot read the data at byte {failure.offset_bytes}"
         detail = 'rewrite it from a host or a backup; see "A block is bad" in the recovery guide'
         return view.report(Kind.BAD_BLOCK, text, detail, site=site, since=failure.since)
 
-    # Only a pair that is in sync reads the data from the other site instead.
-    is_in_sync = view.is_replicating and view.status is not None and view.status.replication_state is PairState.PAIR
-    level = Level.NO_SERVICE if volume.service is Service.READ_WRITE and not is_in_sync else Level.AT_RISK
+    level = Level.NO_SERVICE if is_unreadable(view, volume) else Level.AT_RISK
 
     other = view.remote if site == view.site else view.volume
     is_paired = view.status is not None and view.status.state is not PairState.SMPL

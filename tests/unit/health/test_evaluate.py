@@ -434,6 +434,7 @@ def test_unreadable_disk_of_the_only_current_replica_is_no_service_and_is_not_re
 
     assert health.format_headline() == "NO SERVICE at paris: disk reads fail at paris; not served: db"
     assert not health.findings[0].fixes
+    assert health.volumes[0].service[0] is Service.REFUSED
 
 
 @pytest.mark.parametrize("read_failure", [None, ReadFailure(0, is_whole_disk=True)])
@@ -444,3 +445,4 @@ def test_unreplicated_volume_whose_store_is_gone_is_no_service(read_failure: Rea
     cause = "disk failed: the file system or device of the store at paris is gone"
     assert health.format_headline() == f"NO SERVICE at paris: {cause}; not served: db"
     assert len(health.findings) == 1
+    assert health.volumes[0].service == (Service.REFUSED,)
