@@ -10,7 +10,7 @@ from storage_model.pair.tiebreak import is_p_vol_arbiter
 from storage_model.site_names import SiteNames
 
 _DATA_CAUSES = {
-    DataState.QUARANTINED: "this replica may have been restored to an earlier state",
+    DataState.QUARANTINED: "the data of this replica no longer counts as current, so it needs a resync",
     DataState.FAILED: "the local disk has lost acknowledged writes",
     DataState.STALE: "{peer} has acknowledged writes that this replica lacks",
     DataState.UNKNOWN: "{peer} may have newer data",
