@@ -249,7 +249,7 @@ def _list_torn_groups(groups: Groups, restored: Collection[str]) -> Iterator[Los
             continue
 
         for name in others:
-            text = f"group {group.name} is no longer consistent, because the data of {name} stays newer"
+            text = f"group {group.name} is no longer consistent, because {name} is not restored and keeps its data"
             yield Loss(LossKind.DATA, name_omitted_member(group.name, name), text)
 
 

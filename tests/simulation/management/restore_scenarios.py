@@ -125,7 +125,7 @@ async def volume_that_joined_the_group_later_needs_its_own_confirmation(world: W
     for restore in ("snapshot restore db nightly", "backup restore db latest"):
         usual = f"{restore} --accept data:db --accept host_disk:db"
         refusal = await world.pairvol(f"{usual} --accept data:db/wal")  # which is for a snapshot of that name
-        assert refusal.status and "the data of wal stays newer" in refusal.error, refusal
+        assert refusal.status and "wal is not restored" in refusal.error, refusal
         await world.must(f"{usual} --accept data:db+wal")
     assert await has_data(world, "db", GOOD_DATA)
 
