@@ -6,6 +6,7 @@ import os
 import pickle
 import sys
 import time
+import traceback
 from collections.abc import Callable, Coroutine
 from contextvars import Context
 from dataclasses import dataclass
@@ -105,6 +106,8 @@ class Lab:
                 with open(writer, "wb") as pipe:
                     world = World(self._root, backup or self._backup, seed)
                     pickle.dump(self._simulate(world, scenario, verbose), pipe)
+            except BaseException:
+                traceback.print_exc()
             finally:
                 os._exit(0)
         os.close(writer)

@@ -62,6 +62,10 @@ async def fill(world: World, name: str, data: bytes, site: str = "berlin") -> No
     assert await _transfer(world, name, site, data) is not None
 
 
+async def is_writable(world: World, name: str, site: str) -> bool:
+    return await _transfer(world, name, site, NEW_DATA) is not None
+
+
 async def has_data(world: World, name: str, data: bytes | None, site: str = "berlin") -> bool:
     """Return True if hosts read ``data``, or are refused if that is None."""
     return await _transfer(world, name, site, None) == data

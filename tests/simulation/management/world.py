@@ -22,6 +22,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import patch
 
+import initiator_shim.relay.connection
 import target.array.array
 import target.array.reload
 import target.health.monitor
@@ -230,6 +231,7 @@ class World(Environment):
             (VerifySchedule, "start", VerifySchedule.start),
             (JoinService, "start", _do_nothing),  # it would peek at a real socket
             (link_transport, "is_loopback", lambda host: False),  # it would tune a real socket
+            (initiator_shim.relay.connection, "is_loopback", lambda host: False),  # it would open a real socket
             (listener_probe, "_probe", lambda *arguments: None),  # it would bind a real socket
             (IscsiPortal, "start_unix_socket", _listen_on_iscsi_socket),
             (ApiServer, "listen_on_admin_socket", _listen_on_admin_socket),
