@@ -61,10 +61,10 @@ after the command has failed. It allows for a slow fsync; keep the shim's ``--de
 FORWARD_MARGIN_SECONDS: Final = 0.3
 """Additional time that a pair operation waits if it was forwarded to the peer, so that the peer times out first."""
 PLANNED_DRAIN_SECONDS: Final = 0.5
-"""Time that a planned active/active swap waits at each array for the host commands in flight. A command that
+"""Time that a planned swap or handover waits at each array for the host commands in flight. A command that
 takes longer may fail with NOT READY, ALUA transition (2/04/0A)."""
 PLANNED_HOLD_SECONDS: Final = 3.0
-"""Maximum time for which that swap holds new host commands."""
+"""Maximum time for which it holds new host commands."""
 RESYNC_IMAGE_TIMEOUT_SECONDS: Final = 4.0
 """Time that the commit of a resync waits for the creation of the resync image. The resync then runs without one.
 A repair waits as long for its snapshot of a mismatch, and is then refused."""

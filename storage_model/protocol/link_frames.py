@@ -72,7 +72,7 @@ class FrameType(IntEnum):
     FLUSH = 18
     REQUEST = 19
     """A pair-control request for one pair or its consistency group, sent to the array that serialises such requests.
-    ``pair`` is the pair that the request addressed. Payload: ``proposal_frames``.
+    ``pair`` is the pair that the request addressed. ``flags``: :class:`RequestFlag`. Payload: ``proposal_frames``.
     """
     PROPOSE = 20
     """The prepare message of a two-phase commit of the next epochs of one or more pairs. ``pair`` is any of them.
@@ -207,6 +207,15 @@ class WriteFlag(IntFlag):
     """With ZEROS: write zeros, which take space, instead of unmapping the range."""
     PRESERVED = 64
     """Of a READ for the S-VOL's snapshots: the P-VOL repairs nothing, and refuses unless the range is in sync."""
+
+
+class RequestFlag(IntFlag):
+    """Flags of REQUEST."""
+
+    NONE = 0
+    HOLD = 1
+    """The sender is about to propose this request itself. The receiver holds its hosts' commands until then, and
+    answers when those in flight have ended. Release 0.5.0 refuses the request instead, because it is not the leader."""
 
 
 class StateFlag(IntFlag):

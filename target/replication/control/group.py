@@ -9,6 +9,7 @@ one tiebreak must never decide for pairs of both modes.
 
 from asyncio import create_task
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Protocol
 
 from storage_model.errors import RemoteProtocolError
@@ -16,14 +17,17 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.hello_frames import AdvertisedPair
-from storage_model.protocol.link_frames import Frame, FrameType
+from storage_model.protocol.link_frames import Frame, FrameType, RequestFlag
+from storage_model.protocol.proposal_frames import encode_request
 from storage_model.volume import VolumeError
 from target.replication.control.auto_resync import AutoResync
+from target.replication.control.host_hold import HostHold
 from target.replication.control.messages import PeerStatus
 from target.replication.control.pair import Pair
 from target.replication.control.reconnection import Reconnection
 from target.replication.control.requests import Requests
 from target.replication.control.votes import Votes
+from target.replication.link.interface import LinkDown
 from target.replication.replica import peer_requests, quorum_state
 from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import RecordStore, ReplicaGroup, Tiebreaker
@@ -102,6 +106,7 @@ class PairGroup:
         tasks = self.requests.tasks
         self.replicas.images = ResyncImages(self.replicas, snapshots, tasks, wait_for, self.start_auto_resync)
         self._prepare_pair: Callable[[Pair], None] = lambda pair: None
+        self._hold_for_peer = HostHold((), wait_for)
 
     @property
     def problem(self) -> str:
@@ -191,15 +196,37 @@ class PairGroup:
         """
         if frame.type is FrameType.PROPOSE:
             vote = await self.votes.handle_proposal(frame)
+            self._hold_for_peer.release()
             suspended = [each for each in self.replicas.values() if each.is_leader and each.state is PairState.PSUE]
             # An epoch that is itself in PSUE is a handover, which no immediate resync follows.
             if any(each.record.committed.state is not PairState.PSUE for each in suspended):
                 self.start_auto_resync()  # a swap that was prepared before the fault has moved the P-VOL here
             return vote
 
+        if frame.type is FrameType.REQUEST and frame.flags & RequestFlag.HOLD:
+            self._hold_for_peer.release()
+            self._hold_for_peer = self._make_host_hold()
+            await self._hold_for_peer.acquire()
+            return Frame(FrameType.ANSWER)
+
         if frame.type is FrameType.REQUEST:
             return await self.requests.receive(name, frame)
         raise RemoteProtocolError(f"{frame.type.name} is not a valid frame type for a consistency group", 0)
+
+    async def hand_over_gracefully(self) -> bool:
+        """Call :meth:`hand_over`, and hold the commands of the hosts at both sites meanwhile, so that none fails."""
+        p_vol = next((each for each in self.replicas.members if each.is_mirror_source), None)
+        if self.is_active_active and p_vol is not None:
+            request = encode_request(PairRequest(PairVerb.HAND_OVER, p_vol.identity.serial, group=True), ())
+            with suppress(LinkDown):
+                await p_vol.link.request(p_vol.make_frame(FrameType.REQUEST, flags=RequestFlag.HOLD, payload=request))
+
+        # Without the hold, a host could also reach the peer before that has committed, and so lose both paths.
+        async with self._make_host_hold():
+            return await self.hand_over()
+
+    def _make_host_hold(self) -> HostHold:
+        return HostHold([pair.unit for pair in self.pairs.values()], self.wait_for)
 
     async def hand_over(self, *, to_peer: bool = True) -> bool:
         """Let one array continue alone with the group's P-VOLs: the peer if ``to_peer``, and otherwise this one.
@@ -228,4 +255,5 @@ class PairGroup:
         """Cancel the tiebreak, the requests in flight and the group's background tasks."""
         if self.tiebreak is not None:
             await self.tiebreak.stop()
+        self._hold_for_peer.release()
         await self.requests.tasks.stop()

@@ -3,7 +3,8 @@
 A command that is in flight while the P-VOL moves fails with NOT READY, ALUA transition (2/04/0A), which QEMU does not
 retry. Each array therefore keeps new commands from starting, and lets the started ones end, before it takes part in the
 change. The S-VOL's array does so first, because its commands need the P-VOL. The held commands are admitted in the new
-epoch, so none is executed twice.
+epoch, so none is executed twice. A swap begins at the S-VOL's array. A handover may begin at the P-VOL's, which then
+first requests the hold from its peer (``RequestFlag.HOLD``).
 
 Safety does not depend on the hold. Both of its waits have a time limit, after which the write gate alone applies.
 """
@@ -41,6 +42,13 @@ class HostHold:
         self._timer: Task[None] | None = None
 
     async def __aenter__(self) -> None:
+        await self.acquire()
+
+    async def __aexit__(self, *_: object) -> None:
+        self.release()
+
+    async def acquire(self) -> None:
+        """Hold new commands until :meth:`release` or the time limit, and wait for the started ones."""
         if not self._units:
             return
         for unit in self._units:
@@ -49,11 +57,13 @@ class HostHold:
         try:
             await self._wait(self._drained, PLANNED_DRAIN_SECONDS)
         except BaseException:
-            self._release()
+            self.release()
             raise
 
-    async def __aexit__(self, *_: object) -> None:
-        self._release()
+    def release(self) -> None:
+        for unit in self._units:
+            unit.release_commands(self._released)
+        self._released.set()
 
     def _on_unit_drained(self) -> None:
         self._busy_count -= 1
@@ -62,7 +72,7 @@ class HostHold:
 
     async def _release_when_due(self) -> None:
         await self._wait(self._released, PLANNED_HOLD_SECONDS)
-        self._release()
+        self.release()
 
     async def _wait(self, event: Event, seconds: float) -> None:
         if event.is_set():
@@ -73,8 +83,3 @@ class HostHold:
                 await self._wait_for(waiting, seconds)
         finally:
             waiting.cancel()
-
-    def _release(self) -> None:
-        for unit in self._units:
-            unit.release_commands(self._released)
-        self._released.set()

@@ -72,7 +72,11 @@ async def suspend_failover(control: PairControl) -> None:
     replica = control.replica
     if not (replica.is_failover_mirror and replica.role is PairRole.P_VOL):
         return
-    is_handed_over = await control.group.hand_over(to_peer=replica.identity.is_active_active)
+
+    if replica.identity.is_active_active:
+        is_handed_over = await control.group.hand_over_gracefully()
+    else:
+        is_handed_over = await control.group.hand_over(to_peer=False)
     if not is_handed_over and replica.is_failover_mirror:  # a failed disk may just have caused a handover of its own
         problem = f"pair {replica.identity.name}: {replica.sites.peer} did not agree to suspend it"
         raise UserError(problem, fix="repeat the command")

@@ -10,7 +10,6 @@ from collections import deque
 from collections.abc import Collection
 
 from target.replication.control.group import PairGroup
-from target.replication.control.host_hold import HostHold
 
 log = logging.getLogger("pairvol.array")
 
@@ -37,9 +36,7 @@ class HandoverQueue:
         while self._waiting and self._consecutive_failures < MAX_CONSECUTIVE_FAILURES:
             group = self._waiting.popleft()
             if is_in_sync(group):
-                # Without the hold, a host could reach the peer before that has committed, and so lose both paths.
-                async with HostHold([pair.unit for pair in group.pairs.values()], group.wait_for):
-                    is_handed_over = await group.hand_over()
+                is_handed_over = await group.hand_over_gracefully()
                 self._consecutive_failures = 0 if is_handed_over else self._consecutive_failures + 1
 
 
