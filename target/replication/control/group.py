@@ -244,7 +244,8 @@ class PairGroup:
         request = PairRequest(PairVerb.HAND_OVER, leaving_serial, group=True)
         self.replicas.wake_waiters()  # the commit must drain the write gates
         try:
-            await self.requests.request(replica.identity.name, request)
+            # If both arrays stop, the peer's handover may come first. Returning the group would leave it in doubt.
+            await self.requests.request(replica.identity.name, request, lambda: replica.is_failover_mirror)
         except (PairRefused, VolumeError):
             # Requests has logged the cause. Retry if a host's claim of the quorum disk has just moved the P-VOLs,
             # because the request then has another leader.
