@@ -179,6 +179,9 @@ If an active/active quorum disk has an owner, the owner's array gets this head s
 NO_HOST_DELAY_SECONDS: Final = 2.0
 """Additional time that an array waits before the tiebreak at the witness if the group's hosts do not answer its ping,
 and the peer has last reported a host. The array that those hosts reach then wins."""
+UNREACHABLE_DELAY_SECONDS: Final = 2 * NO_HOST_DELAY_SECONDS
+"""The same time if no host at all answers, or if the array has lost all its portals. A peer that any host reaches then
+wins."""
 RESTART_LINK_DELAY_SECONDS: Final = LINK_FLAP_SECONDS + P_VOL_HEAD_START_SECONDS
 """Time for which an array keeps the link down after a crash if it has a P-VOL whose arbiter is the witness, so that the
 peer takes over. Otherwise an array that crashes repeatedly could keep the P-VOL and leave the peer's replica stale.
@@ -211,7 +214,9 @@ After ``pairvol join``, the new site has the same time to start before its absen
 assert MAX_IO_HOLD_SECONDS < HOST_COMMAND_TIMEOUT_SECONDS, "a held command must end before its host aborts it"
 assert RECONNECT_GRACE_SECONDS < HOST_COMMAND_TIMEOUT_SECONDS, "the grace period must end while hosts still retry"
 assert (
-    max(HANDSHAKE_TIMEOUT_SECONDS + P_VOL_HEAD_START_SECONDS, LEASE_GRANT_SECONDS) + WITNESS_REQUEST_TIMEOUT_SECONDS
+    max(HANDSHAKE_TIMEOUT_SECONDS, STARTUP_GRACE_SECONDS + UNREACHABLE_DELAY_SECONDS, LEASE_GRANT_SECONDS)
+    + P_VOL_HEAD_START_SECONDS
+    + WITNESS_REQUEST_TIMEOUT_SECONDS
     < MAX_IO_HOLD_SECONDS
 ), "with a working witness, the tiebreak must end before held commands fail"
 
@@ -244,7 +249,7 @@ ISOLATION_MIN_SECONDS: Final = 2.0
 ISOLATION_MAX_SECONDS: Final = 60.0
 """Limit on that minimum time, which doubles whenever the state directory fails again within this time."""
 
-FAILED_DISK_DELAY_SECONDS: Final = 5.0
+FAILED_DISK_DELAY_SECONDS: Final = 7.0
 """Additional time that an array waits before the tiebreak if its disk has failed, so that a live peer wins."""
 
 assert PEER_REQUEST_STALL_SECONDS < LINK_REQUEST_TIMEOUT_SECONDS, "a stalled disk must fail its pair, not the link"
@@ -259,12 +264,9 @@ assert STATE_SAVE_TIMEOUT_TICKS * HEARTBEAT_INTERVAL_SECONDS < LINK_REQUEST_TIME
 assert FAILOVER_PEER_TIMEOUT_SECONDS + LEASE_GRANT_SECONDS < FAILED_DISK_DELAY_SECONDS, (
     "the peer must have time to detect the link loss and to win"
 )
-assert FAILOVER_PEER_TIMEOUT_SECONDS + P_VOL_HEAD_START_SECONDS + NO_HOST_DELAY_SECONDS < FAILED_DISK_DELAY_SECONDS, (
-    "even a peer without hosts must win against a failed disk"
-)
-assert STARTUP_GRACE_SECONDS + NO_HOST_DELAY_SECONDS < HANDSHAKE_TIMEOUT_SECONDS, (
-    "the limit on held commands assumes that the handshake is the longest delay"
-)
+assert (
+    FAILOVER_PEER_TIMEOUT_SECONDS + P_VOL_HEAD_START_SECONDS + UNREACHABLE_DELAY_SECONDS < FAILED_DISK_DELAY_SECONDS
+), "even a peer without hosts must win against a failed disk"
 
 # Automatic resync
 

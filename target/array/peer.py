@@ -32,7 +32,7 @@ from target.api.site_facts import GreetingFacts
 from target.array.peer_fact import PeerFact
 from target.array.shared_target import SharedTarget
 from target.configuration.remote_copy import RemoteCopyConfig
-from target.network.listening_sockets import ListeningSockets
+from target.network.listening_sockets import ListeningSockets, Purpose
 from target.replication.control.alua_sync import AluaSync
 from target.replication.control.control import PairControl
 from target.replication.control.first_contact import FirstContact, Hold
@@ -41,6 +41,7 @@ from target.replication.control.replacement import Replacement
 from target.replication.control.restart import fence_after_restart, needs_handshake, wait_until_resumed
 from target.replication.failover.enrolment import EnrolmentCheck
 from target.replication.failover.forced_takeover import poll_takeover_logs
+from target.replication.failover.host_reach import HostReach
 from target.replication.failover.monitor import FailoverMonitor
 from target.replication.failover.self_fencing import SelfFencing
 from target.replication.failover.tiebreak import list_won_registers
@@ -167,15 +168,16 @@ class Peer:
         self._self_fencing = SelfFencing(
             store.watchdog, store.probe, self.link, self.controls, sites, asyncio.sleep, self._registers.read
         )
-        self._failover = self._create_failover_monitor()
+        self._failover = self._create_failover_monitor(sockets)
 
-    def _create_failover_monitor(self) -> FailoverMonitor:
+    def _create_failover_monitor(self, sockets: ListeningSockets) -> FailoverMonitor:
         return FailoverMonitor(
             self.controls,
             self.link,
             self._registers,
             Heartbeat(time.monotonic),
             self._self_fencing,
+            HostReach(self.controls, partial(sockets.has_lost_all, Purpose.PORTAL), asyncio.sleep),
             asyncio.sleep,
         )
 

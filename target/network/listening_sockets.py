@@ -120,6 +120,11 @@ class ListeningSockets:
     def list_unavailable(self, purpose: Purpose) -> list[Address]:
         return [each.address for each in self if each.purpose is purpose and each.find_error()]
 
+    def has_lost_all(self, purpose: Purpose) -> bool:
+        """Return True if there are sockets for ``purpose``, and clients can connect to none of them."""
+        errors = [each.find_error() for each in self if each.purpose is purpose]
+        return bool(errors) and all(errors)
+
     @contextmanager
     def reloading(self) -> Iterator[None]:
         """Refuse new addresses that are not available. The present ones can still wait, so a reload can be undone."""

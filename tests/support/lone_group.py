@@ -18,8 +18,8 @@ class LoneGroupArray:
     def find_quorum_site(self) -> str:
         return ""
 
-    def lacks_hosts(self, group: PairGroup) -> bool:
-        return False
+    def find_claim_delay(self, group: PairGroup) -> float:
+        return 0.0
 
     def count_pairs(self) -> int:
         return 1

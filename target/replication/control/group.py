@@ -59,8 +59,8 @@ class GroupTiebreak(Tiebreaker, Protocol):
         ...
 
     @property
-    def lacks_hosts(self) -> bool:
-        """True while the group's hosts seem to reach only the peer, which then gets the head start."""
+    def claim_delay_seconds(self) -> float:
+        """The peer's additional head start, while hosts may reach it better than this array."""
         ...
 
     def on_connected(self) -> None:

@@ -2,8 +2,8 @@
 
 An array that has lost its storage network can still reach the witness. If it won the tiebreak, it would fence the only
 array that could serve the hosts. Each heartbeat therefore reports whether its sender has a host. After a link loss, an
-array whose peer has reported one pings its own hosts. It delays the claim of each group that lacks hosts, by at most
-``NO_HOST_DELAY_SECONDS``.
+array whose peer has reported one pings its own hosts. The fewer of them answer, the longer it delays its claims.
+The delays are further apart than the head start of a P-VOL.
 
 The hosts of a group are those that are attached to one of its volumes at either array, which the arrays report to each
 other (``target.scsi.unit.attachments``). One answer counts for all groups of its host, so they are claimed together.
@@ -12,12 +12,12 @@ Only a delay depends on the answers, so a wrong one cannot cause two winners.
 
 import logging
 from asyncio import Task, TaskGroup, create_task
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 from storage_model.errors import list_names
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import Arbiter
-from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS, NO_HOST_DELAY_SECONDS
+from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS, NO_HOST_DELAY_SECONDS, UNREACHABLE_DELAY_SECONDS
 from target.replication.control.control import PairControl
 from target.replication.control.group import PairGroup
 from target.replication.replica.replica import Replica
@@ -29,8 +29,10 @@ log = logging.getLogger("pairvol.pair")
 class HostReach:
     """The hosts of the pairs whose arbiter is the witness. ``controls`` is the live mapping of all pairs, by name."""
 
-    def __init__(self, controls: Mapping[str, PairControl], sleep: Sleep) -> None:
+    def __init__(self, controls: Mapping[str, PairControl], has_lost_portals: Callable[[], bool], sleep: Sleep) -> None:
         self._controls = controls
+        self._has_lost_portals = has_lost_portals
+        self._has_portal = True
         self._sleep = sleep
         self._has_peer_hosts = False
         self._answered: dict[str, ITNexus] = {}
@@ -43,38 +45,44 @@ class HostReach:
         """True if a host is logged in at this array."""
         return any(replica.hooks.list_hosts() for replica in self._list_replicas())
 
-    def lacks_hosts(self, group: PairGroup) -> bool:
-        """Return True if the hosts of ``group`` may be served better by the peer. The first case that applies decides:
+    def find_claim_delay(self, group: PairGroup) -> float:
+        """Return the seconds by which to delay the claim of ``group``. The first case that applies decides:
 
-        - The peer had no host at all: False.
-        - No host at all has answered: True, even for a group without hosts, because this array seems to be cut off.
-        - A host of the group has answered, and may write to it: False.
-        - Otherwise True if a host of the group has not answered. A read-only host therefore cannot keep the group from
-          a writer that reaches only the peer, and a group without hosts is not delayed.
+        - No host has answered, although the peer had one, or this array has no portal: the longest delay, even for a
+          group without hosts, because this array seems to be cut off.
+        - The peer had no host at all: none.
+        - A host of the group has answered, and may write to it: none.
+        - Otherwise the shorter delay if a host of the group has not answered. A read-only host therefore cannot keep
+          the group from a writer that reaches only the peer, and a group without hosts is not delayed.
         """
+        if not self._answered and (self._has_peer_hosts or not self._has_portal):
+            return UNREACHABLE_DELAY_SECONDS
         if not self._has_peer_hosts:
-            return False
-        if not self._answered:
-            return True
+            return 0.0
 
-        has_silent_host = False
+        delay_seconds = 0.0
         for replica in group.replicas.values():
             for host in replica.hooks.list_attached_hosts():
                 nexus = self._answered.get(host)
                 if nexus is None:
-                    has_silent_host = True
+                    delay_seconds = NO_HOST_DELAY_SECONDS
                 elif replica.hooks.has_write_access(nexus):
-                    return False
-        return has_silent_host
+                    return 0.0
+        return delay_seconds
+
+    def check_portals(self) -> None:
+        """Test whether hosts could connect. That takes system calls, so the groups share the result."""
+        self._has_portal = not self._has_lost_portals()
 
     def on_peer_report(self, *, has_hosts: bool) -> None:
         self._has_peer_hosts = has_hosts
 
     def on_link_down(self) -> None:
         """Start pinging the hosts, if their answer can matter."""
+        self.check_portals()
         self._cancel_pings()
         self._answered.clear()
-        if self._has_peer_hosts and not self._is_stopped:
+        if (self._has_peer_hosts or not self._has_portal) and not self._is_stopped:
             self._pings = create_task(self._ping_hosts())
 
     def stop(self) -> None:
@@ -91,16 +99,19 @@ class HostReach:
         return (each.replica for each in self._controls.values() if each.replica.current.arbiter is witness)
 
     async def _ping_hosts(self) -> None:
-        """Ping all hosts, in several rounds, because a host may log in only after its other path has failed."""
         async with TaskGroup() as pings:
-            for _ in range(round(NO_HOST_DELAY_SECONDS / HEARTBEAT_INTERVAL_SECONDS)):
-                nexuses = {nexus: replica for replica in self._list_replicas() for nexus in replica.hooks.list_hosts()}
-                for nexus, replica in nexuses.items():
-                    if nexus.initiator_name not in self._answered:
-                        pings.create_task(self._ping(replica, nexus))
-                await self._sleep(HEARTBEAT_INTERVAL_SECONDS)
-
+            await self._ping_repeatedly(pings, NO_HOST_DELAY_SECONDS)
             self._log_delayed_groups()
+            await self._ping_repeatedly(pings, UNREACHABLE_DELAY_SECONDS - NO_HOST_DELAY_SECONDS)
+
+    async def _ping_repeatedly(self, pings: TaskGroup, seconds: float) -> None:
+        """Ping all hosts, in several rounds, because a host may log in only after its other path has failed."""
+        for _ in range(round(seconds / HEARTBEAT_INTERVAL_SECONDS)):
+            nexuses = {nexus: replica for replica in self._list_replicas() for nexus in replica.hooks.list_hosts()}
+            for nexus, replica in nexuses.items():
+                if nexus.initiator_name not in self._answered:
+                    pings.create_task(self._ping(replica, nexus))
+            await self._sleep(HEARTBEAT_INTERVAL_SECONDS)
 
     async def _ping(self, replica: Replica, nexus: ITNexus) -> None:
         if await replica.hooks.ping_host(nexus):
@@ -109,7 +120,7 @@ class HostReach:
     def _log_delayed_groups(self) -> None:
         disconnected = (each.identity.name for each in self._list_replicas() if not each.link.is_up)
         groups = dict.fromkeys(self._controls[name].group for name in disconnected)
-        if delayed := [group.replicas for group in groups if self.lacks_hosts(group)]:
+        if delayed := [group.replicas for group in groups if self.find_claim_delay(group)]:
             log.warning(
                 "tiebreak: no host that writes to %s answers this array; %s gets the head start",
                 list_names([name for replicas in delayed for name in replicas]),
