@@ -298,17 +298,14 @@ STOP_STALL_SECONDS: Final = 15.0
 """Time after which that wait ends if no resync makes progress."""
 STOP_ESTIMATE_SECONDS: Final = 5.0
 """Time for which a stopping array measures a copy before it can decide that the copy is too slow."""
-STOP_PATH_RETURN_SECONDS: Final = 8.0
-"""Maximum time for which a stopping array keeps a group that is in sync, until its multipath hosts have checked their
-paths to a peer that has just returned."""
+STOP_GRACE_SECONDS: Final = 8.0
+"""Time after the signal by which a stopping array hands over each group that is in sync, even if its hosts are not
+ready. A container engine kills the array after 10 s."""
 STOP_PATH_CHECKS_SECONDS: Final = 20.0
-"""Maximum time for which a stopping array still serves an active/active group that it has handed over, until its
-multipath hosts have checked their paths to the peer twice."""
+"""Time that a host gets to show its multipath software by path checks, once its group has been handed over. Until then,
+a stopping array keeps its sessions open for it, or answers BUSY instead of NOT READY."""
 STOP_PATH_CHANGE_SECONDS: Final = 5.0
 """Maximum time for which a stopping array keeps its sessions open, until each multipath host has received NOT READY."""
-STOP_BUSY_SECONDS: Final = 15.0
-"""Maximum time for which a stopping array answers BUSY instead of NOT READY for an active/passive group that it has
-handed over, if a host may lack multipath."""
 STOP_FLUSH_TIMEOUT_SECONDS: Final = 2.0
 """Time that a stopping array waits for the flush of its replicas before it hands them over."""
 

@@ -308,7 +308,7 @@ class Array:
 
         This can take minutes, and may be cancelled. ``report`` gets the progress as text.
         """
-        self._is_stopping = True
+        self._begin_stop()
         if self.peer is not None:
             from target.array.departure import Departure  # like Peer, which an array without a peer does not load
 
@@ -320,7 +320,7 @@ class Array:
         The portals stop first, so that every acknowledged write is in the volumes when they close. With ``gracefully``,
         initiators get a logout request and one second to comply.
         """
-        self._is_stopping = True
+        self._begin_stop()
         self.history.make_current()
         await self._health.stop()
         await self._verify_schedule.stop()
@@ -348,6 +348,11 @@ class Array:
             await self._attachment_store.stop()
         await self.history.close()
         self.storage.close()
+
+    def _begin_stop(self) -> None:
+        self._is_stopping = True
+        if self.peer is not None:
+            self.peer.announce_stop()
 
     def _has_stalled_volume(self) -> bool:
         return any(volume.is_stalled for volume in self.volumes.values())

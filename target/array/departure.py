@@ -1,19 +1,20 @@
 """The first part of a planned stop, in which the array moves its hosts and groups to the peer while it serves. [IO]
 
-Linux waits 5 s for a path whose connection has closed, but leaves a path at once if that answers NOT READY. Without
-multipath software, the same answer is an I/O error. A host therefore gets it only if its path checks at both sites show
-such software (``path_checks``).
+The rules of a stop:
 
-- An active/active volume is usable at both sites, so each host moves by itself. The other hosts are served until
-  ``Array.stop`` closes their sessions.
-- An active/passive volume is usable only at its primary site, so its hosts move by the handover of its group. The other
-  hosts then get BUSY, which they retry until their sessions close, or for ``STOP_BUSY_SECONDS``.
+1. The array keeps serving while a resync that the peer needs for a takeover can finish in time (``ResyncWait``).
+2. A group that is in sync is handed over at once if that costs no host its service. It is handed over in any case after
+   ``STOP_GRACE_SECONDS``, because a kill or a link failure could otherwise strand it.
+3. A handover is as invisible as a swap: both arrays hold their hosts' commands (``PairGroup.hand_over_gracefully``).
+4. After a link loss, the array leaves the tiebreak at the witness to its peer (``Tiebreak``).
+5. Only a host with multipath software gets NOT READY. Linux then leaves the path at once, whereas it waits 5 s for one
+   that has closed. For any other host that answer is an I/O error, so it is served, or gets BUSY, which it retries.
+   The evidence for multipath is path checks at both sites (``path_checks``), for which the array waits.
 
-The stop may wait for a resync (``PlannedStop``), or for hosts to check their paths to a peer that has just returned. A
-kill or a link failure during such a wait would stop the groups that are still here. A group is therefore handed over at
-once if all its hosts are logged in at the peer.
+An active/active volume is usable at both sites, so each host moves by itself. An active/passive volume is usable only
+at its primary site, so its hosts move by the handover of its group.
 
-Each round decides again from the peer's report. Without a report, the stop only waits for the resyncs.
+Each round decides again from the peer's report. Without a report, only rules 1, 4 and 5 apply.
 """
 
 import asyncio
@@ -30,11 +31,10 @@ from storage_model.formats import from_json_value
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole
 from storage_model.pair.timeouts import (
-    STOP_BUSY_SECONDS,
     STOP_FLUSH_TIMEOUT_SECONDS,
+    STOP_GRACE_SECONDS,
     STOP_PATH_CHANGE_SECONDS,
     STOP_PATH_CHECKS_SECONDS,
-    STOP_PATH_RETURN_SECONDS,
 )
 from target.api.site_facts import SiteFacts
 from target.array.host_paths import REPORT_HOST_PATHS, HostPaths, HostPathsReport, summarise_paths
@@ -54,7 +54,6 @@ log = logging.getLogger("pairvol.array")
 _ROUND_SECONDS = 0.25
 _VOLUMES_PER_ROUND = 100
 """With more volumes, the rounds are further apart, because each visits all volumes at both arrays."""
-_REPORT_TIMEOUT_SECONDS = 5.0
 _HANDOVER_RETRY_SECONDS = 5.0
 
 
@@ -97,7 +96,7 @@ class Departure:
         self._list_users = list_users
         self._overdue_hosts = {each.pair: each.single_site_hosts for each in facts.volumes}
 
-        self._ready_since: dict[PairGroup, float] = {}
+        self._started_at = time.monotonic()
         self._attempted_at: dict[PairGroup, float] = {}
         self._rejected_since: dict[tuple[LogicalUnit, ITNexus], float] = {}
         self._logged: set[str] = set()
@@ -105,37 +104,43 @@ class Departure:
     async def run(self, report: Callable[[str], None]) -> None:
         """Return when the sessions can be closed. ``report`` gets the progress. May be cancelled at any time."""
         round_seconds = _ROUND_SECONDS * max(1, len(self._volumes.units) / _VOLUMES_PER_ROUND)
-        resyncs = asyncio.create_task(self._peer.wait_for_resyncs(report))
-        try:
-            while True:
-                at_peer = await self._fetch_peer_paths()
-                is_resyncing = not resyncs.done()
+        resyncs = self._peer.start_resync_wait()
+        self._spare_unchecked_hosts()
 
-                if progress := await self._run_round(at_peer, is_resyncing=is_resyncing):
-                    self._log_once(progress)
-                    report(progress)
-                    await asyncio.sleep(round_seconds)
-                elif is_resyncing:
-                    await asyncio.wait([resyncs], timeout=round_seconds)
-                else:
-                    resyncs.result()
-                    break
-        finally:
-            resyncs.cancel()
+        while True:
+            at_peer = await self._fetch_peer_paths()
+            resync_progress = resyncs.poll()
+            if host_progress := await self._run_round(at_peer, is_resyncing=bool(resync_progress)):
+                self._log_once(host_progress)
 
-        # The link may have failed during a wait for hosts, after that for the resyncs had ended.
-        if any(depends_on_this_array(replica) for group in self._ready_since for replica in group.replicas.values()):
-            await self._peer.wait_for_resyncs(report)
+            # Poll again before the end, because the link may have failed during the round.
+            progress = resync_progress or host_progress or resyncs.poll()
+            if not progress:
+                break
+            report(progress)
+            await asyncio.sleep(round_seconds)
+
+        resyncs.log_obstacles()
+
+    @property
+    def _elapsed_seconds(self) -> float:
+        return time.monotonic() - self._started_at
+
+    def _spare_unchecked_hosts(self) -> None:
+        """Let the hosts without path checks get BUSY from an active/active volume, if the peer wins its tiebreak."""
+        for volume in self._volumes.values():
+            if volume.control is not None and volume.control.group.is_active_active:
+                here = summarise_paths(self._list_users(volume.unit), volume.unit.path_checks, time.monotonic())
+                volume.unit.retrying_hosts = here.logged_in - here.checked
 
     async def _fetch_peer_paths(self) -> Mapping[str, HostPaths] | None:
         """Return the peer's hosts by pair name, or None if it is absent, is stopping too, or refuses the call."""
         if self._peer.rpc is None or not any(each.has_auto_failover for each in self._peer.replicas):
             return None
         try:
-            async with asyncio.timeout(_REPORT_TIMEOUT_SECONDS):
-                reply = await self._peer.rpc.call(REPORT_HOST_PATHS, {})
+            reply = await self._peer.rpc.call(REPORT_HOST_PATHS, {})
             return from_json_value(HostPathsReport, reply).pairs
-        except (LinkDown, TimeoutError, UserError, ValueError):
+        except (LinkDown, UserError, ValueError):
             return None
 
     async def _run_round(self, at_peer: Mapping[str, HostPaths] | None, *, is_resyncing: bool) -> str:
@@ -154,7 +159,7 @@ class Departure:
         elif any(hosts.movable_paths for hosts in groups.values()):
             wait = _Wait.PATH_CHANGE
 
-        await self._hand_over({group: hosts for group, hosts in groups.items() if _is_due(group, hosts, wait)})
+        await self._hand_over({group: hosts for group, hosts in groups.items() if self._is_due(group, hosts, wait)})
         self._end_retries()
 
         # The hosts leave after the handover, so that it finds none of their commands in flight between the arrays.
@@ -201,11 +206,9 @@ class Departure:
         hosts.single_site |= quorum_hosts - data_hosts
         hosts.unmovable |= hosts.single_site
 
-        # A group that is still here waits only briefly, because a container engine kills the array after 10 s.
-        can_wait_longer = group.is_active_active and _is_handed_over(group)
-        limit_seconds = STOP_PATH_CHECKS_SECONDS if can_wait_longer else STOP_PATH_RETURN_SECONDS
-        now = time.monotonic()
-        if now - self._ready_since.setdefault(group, now) >= limit_seconds:
+        # The wait can outlast the grace time only if the group has left, and its hosts are served through the peer.
+        can_wait_longer = group.is_active_active and _is_handed_over(group) and not hosts.single_site
+        if self._elapsed_seconds >= (STOP_PATH_CHECKS_SECONDS if can_wait_longer else STOP_GRACE_SECONDS):
             hosts.reconnecting.clear()
         return hosts
 
@@ -231,6 +234,24 @@ class Departure:
         hosts.unmovable |= unmovable
         hosts.reconnecting |= checked.difference(self._overdue_hosts.get(replica.identity.name, ()))
 
+    def _is_due(self, group: PairGroup, hosts: _GroupHosts, wait: _Wait) -> bool:
+        """Return True if ``group`` is to be handed over now, while the sessions are open."""
+        if wait is _Wait.NONE or not is_in_sync(group):
+            return False
+        if self._elapsed_seconds >= STOP_GRACE_SECONDS:
+            return True
+
+        # No host notices the handover of an active/active group, unless the link fails afterwards.
+        if group.is_active_active or not hosts.unmovable:
+            return not hosts.single_site
+
+        # The handover of an active/passive group ends the service of its unmovable hosts, so it comes late.
+        if hosts.reconnecting:
+            return False
+        if wait is _Wait.RESYNC:
+            return not hosts.single_site
+        return wait is _Wait.PATH_CHANGE and bool(hosts.movable_paths)
+
     async def _hand_over(self, due: Mapping[PairGroup, _GroupHosts]) -> None:
         """Hand over the groups ``due``, except those for which that has just failed."""
         now = time.monotonic()
@@ -253,7 +274,7 @@ class Departure:
         for volume in self._volumes.values():
             if volume.control is not None and not volume.control.group.is_active_active:
                 handed_over_at = self._attempted_at.get(volume.control.group, inf)
-                if time.monotonic() - handed_over_at >= STOP_BUSY_SECONDS:
+                if time.monotonic() - handed_over_at >= STOP_PATH_CHECKS_SECONDS:
                     volume.unit.retrying_hosts = frozenset()
 
     def _set_rejected_paths(self, paths: Collection[tuple[LogicalUnit, ITNexus]]) -> None:
@@ -282,20 +303,3 @@ class Departure:
 def _is_handed_over(group: PairGroup) -> bool:
     """Return True if the peer has the primaries of ``group``, and no longer mirrors them to this array."""
     return not is_in_sync(group) and all(each.role is PairRole.S_VOL for each in group.replicas.members)
-
-
-def _is_due(group: PairGroup, hosts: _GroupHosts, wait: _Wait) -> bool:
-    """Return True if ``group`` is to be handed over now, while the sessions are open."""
-    if wait is _Wait.NONE or not is_in_sync(group):
-        return False
-
-    # No host notices the handover of an active/active group, unless the link fails afterwards.
-    if group.is_active_active or not hosts.unmovable:
-        return not hosts.single_site
-
-    # The handover of an active/passive group ends the service of its unmovable hosts, so it comes as late as is safe.
-    if hosts.reconnecting:
-        return False
-    if wait is _Wait.RESYNC:
-        return not hosts.single_site
-    return wait is _Wait.PATH_CHANGE and bool(hosts.movable_paths)

@@ -43,6 +43,7 @@ from target.replication.failover.enrolment import EnrolmentCheck
 from target.replication.failover.forced_takeover import poll_takeover_logs
 from target.replication.failover.host_reach import HostReach
 from target.replication.failover.monitor import FailoverMonitor
+from target.replication.failover.planned_stop import ResyncWait
 from target.replication.failover.self_fencing import SelfFencing
 from target.replication.failover.tiebreak import list_won_registers
 from target.replication.link.event_barrier import EventBarrier
@@ -501,9 +502,13 @@ class Peer:
         for select_first_arbiter in filter(None, [group.replicas.on_saved for group in self.groups]):
             select_first_arbiter()  # the pairs may have reached PAIR before the witness was usable
 
-    async def wait_for_resyncs(self, report: Callable[[str], None]) -> None:
-        """Before a planned stop, let the peer catch up if it can. ``report`` gets the progress every few seconds."""
-        await self._failover.wait_for_resyncs(time.monotonic, report)
+    def announce_stop(self) -> None:
+        """Inform the peer of a planned stop, and leave the tiebreaks to it from now on."""
+        self._failover.announce_stop()
+
+    def start_resync_wait(self) -> ResyncWait:
+        """Return the wait in which a stopping array lets its peer catch up."""
+        return self._failover.start_resync_wait(time.monotonic)
 
     @property
     def can_hand_over_early(self) -> bool:

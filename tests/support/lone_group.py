@@ -14,6 +14,7 @@ class LoneGroupArray:
 
     heartbeat: Heartbeat
     can_save: Callable[[], bool]
+    is_stopping: bool = False
 
     def find_quorum_site(self) -> str:
         return ""

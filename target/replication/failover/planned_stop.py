@@ -3,7 +3,7 @@
 Only a group that is in sync can be handed over. If the sites reboot in turn, the second one usually stops while the
 first is still catching up, and hosts would have no service until the second is back. The stopping array therefore keeps
 serving while at least one group with automatic failover depends on it, and can get in sync within
-``STOP_MAX_WAIT_SECONDS``. :meth:`PlannedStop._find_obstacle` lists the reasons why a group cannot.
+``STOP_MAX_WAIT_SECONDS``. :meth:`ResyncWait._find_obstacle` lists the reasons why a group cannot.
 """
 
 import logging
@@ -22,15 +22,15 @@ from storage_model.pair.timeouts import (
 )
 from target.replication.control.auto_resync import needs_operator
 from target.replication.control.control import PairControl
+from target.replication.control.group import PairGroup
 from target.replication.data_path.status_report import count_bytes_to_copy
 from target.replication.replica import failover_state
 from target.replication.replica.replica import Replica
-from target.replication.replica.throttle import Clock, Sleep
+from target.replication.replica.throttle import Clock
 
 log = logging.getLogger("pairvol.array")
 
-_POLL_SECONDS = 0.1
-_REPORT_INTERVAL_SECONDS = 5.0
+_LOG_INTERVAL_SECONDS = 5.0
 
 
 class _CopyMeter:
@@ -68,49 +68,55 @@ class _CopyMeter:
             self.bytes_per_second = (first_left_bytes - left_bytes) / (now - began_at)
 
 
-class PlannedStop:
+class ResyncWait:
     """One wait, which starts when the object is constructed. ``controls`` is the live mapping of all pairs, by name."""
 
-    def __init__(
-        self, controls: Mapping[str, PairControl], is_peer_stopping: Callable[[], bool], clock: Clock, sleep: Sleep
-    ) -> None:
+    def __init__(self, controls: Mapping[str, PairControl], is_peer_stopping: Callable[[], bool], clock: Clock) -> None:
         self._controls = controls
         self._is_peer_stopping = is_peer_stopping
         self._clock = clock
-        self._sleep = sleep
 
         self._deadline = clock() + STOP_MAX_WAIT_SECONDS
         self._connected_at = clock()
         self._meter = _CopyMeter(clock())
+        self._seen_groups: set[PairGroup] = set()
+        self._obstacles: dict[str, list[Replica]] = {}
+        self._logged_at = -inf
 
-    async def wait(self, report: Callable[[str], None]) -> None:
-        """Return when no group gains from a longer wait. ``report`` gets the progress as text, every few seconds."""
-        for group in dict.fromkeys(each.group for each in self._list_dependent()):
+    def poll(self) -> str:
+        """Return the progress as text, or "" if no group gains from a longer wait."""
+        now = self._clock()
+        dependent = self._list_dependent()
+        for group in dict.fromkeys(each.group for each in dependent if each.group not in self._seen_groups):
+            self._seen_groups.add(group)
             group.auto_resync.skip_backoff()
 
-        reported_at = -inf
-        while dependent := self._list_dependent():
-            if connected := [each.replica for each in dependent if each.replica.is_connected]:
-                self._connected_at = self._clock()
-            self._meter.update(connected, self._clock())
+        connected = [each.replica for each in dependent if each.replica.is_connected]
+        if connected or not dependent:
+            self._connected_at = now
+        self._meter.update(connected, now)
 
-            awaited: list[Replica] = []
-            obstacles: dict[str, list[Replica]] = {}
-            for replicas in _group_for_handover(dependent):
-                if reason := self._find_obstacle(replicas):
-                    obstacles.setdefault(reason, []).extend(replicas)
-                else:
-                    awaited += replicas
-            if not awaited:
-                _log_obstacles(obstacles)
-                return
+        awaited: list[Replica] = []
+        self._obstacles = {}
+        for replicas in _group_for_handover(dependent):
+            if reason := self._find_obstacle(replicas):
+                self._obstacles.setdefault(reason, []).extend(replicas)
+            else:
+                awaited += replicas
+        if not awaited:
+            return ""
 
-            if self._clock() - reported_at >= _REPORT_INTERVAL_SECONDS:
-                reported_at = self._clock()
-                progress = _describe_progress(awaited)
-                log.warning("stop: %s; hosts are served meanwhile, and a second signal skips the wait", progress)
-                report(progress)
-            await self._sleep(_POLL_SECONDS)
+        progress = _describe_progress(awaited)
+        if now - self._logged_at >= _LOG_INTERVAL_SECONDS:
+            self._logged_at = now
+            log.warning("stop: %s; hosts are served meanwhile, and a second signal skips the wait", progress)
+        return progress
+
+    def log_obstacles(self) -> None:
+        """Log the groups that the latest poll has given up, with the reason and the consequence."""
+        for reason, replicas in self._obstacles.items():
+            names = list_names([replica.identity.volume_name for replica in replicas])
+            log.warning("stop: cannot hand over %s: %s; hosts must wait until this array is back", names, reason)
 
     def _list_dependent(self) -> list[PairControl]:
         return [each for each in self._controls.values() if depends_on_this_array(each.replica)]
@@ -145,8 +151,8 @@ def depends_on_this_array(replica: Replica) -> bool:
     """Return True for a pair with automatic failover that the peer could not serve if this array stopped now."""
     if not replica.has_auto_failover:
         return False
-    if replica.is_failover_ready and replica.group.is_partitioned:
-        return not replica.group.is_isolated  # the tiebreak may leave the pair to this array
+    if replica.is_failover_ready and (replica.group.is_partitioned or not replica.is_connected):
+        return not replica.group.is_isolated  # the peer has not won yet, and may be unable to
     if not replica.is_connected:
         return failover_state.is_standalone(replica)
     if replica.state not in (PairState.COPY, PairState.PSUE):
@@ -168,9 +174,3 @@ def _describe_progress(replicas: Sequence[Replica]) -> str:
 
     left = format_bytes(sum(map(count_bytes_to_copy, replicas)))
     return f"waiting for the resync of {names} ({left} left), so that {peer} can take over"
-
-
-def _log_obstacles(obstacles: Mapping[str, Sequence[Replica]]) -> None:
-    for reason, replicas in obstacles.items():
-        names = list_names([replica.identity.volume_name for replica in replicas])
-        log.warning("stop: cannot hand over %s: %s; hosts must wait until this array is back", names, reason)

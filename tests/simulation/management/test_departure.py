@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from storage_model.pair.timeouts import STOP_PATH_CHANGE_SECONDS, STOP_PATH_RETURN_SECONDS
+from storage_model.pair.timeouts import STOP_GRACE_SECONDS, STOP_PATH_CHANGE_SECONDS
 from target.array import departure
 from target.replication.replica import failover_state
 from tests.simulation.management.linux_host import CHECK_SECONDS, LinuxHost
@@ -151,7 +151,7 @@ async def stop_without_second_path(mode: str, world: World) -> None:
     await add_volumes(world, mode, "app")
     await start_host(world, "host", "app", mapped=["app"], sites=["berlin"])
 
-    assert STOP_PATH_RETURN_SECONDS <= await stop_service(world, "berlin") < 9
+    assert STOP_GRACE_SECONDS <= await stop_service(world, "berlin") < 9
     assert has_taken_over(world, "paris", "app")
 
 
@@ -220,7 +220,7 @@ async def wait_long_for_resync(world: World) -> None:
     world.set_connected("berlin", "paris", is_connected=True)
     await world.must("pair wait app in-sync")
 
-    with patch.object(departure, "STOP_BUSY_SECONDS", 4):  # no throttle makes this resync outlast the real time
+    with patch.object(departure, "STOP_PATH_CHECKS_SECONDS", 4):  # no throttle makes this resync outlast the real time
         _ = begin_stop(world, "berlin")
         await asyncio.sleep(2)
         assert await host.send("berlin", "app", TEST_UNIT_READY) is None
