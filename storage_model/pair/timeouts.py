@@ -36,7 +36,7 @@ LINK_RECONNECT_BACKOFF_SECONDS: Final = (0.1, 0.2, 0.5, 1.0)
 REPLACEMENT_SEEN_SECONDS: Final = 5.0
 """Time after the last connection attempt of a peer that has lost its state, during which a resync accepts that peer."""
 REPLACEMENT_WAIT_SECONDS: Final = 6.0
-"""Time that such a resync waits for a running tiebreak to end and for the accepted peer to connect."""
+"""Time that a resync command waits for a running tiebreak to end, and for such an accepted peer to connect."""
 LINK_STABLE_SECONDS: Final = 1.0
 """Lifetime below which a connection counts as a failed attempt, if the previous one was as short."""
 LINK_PROBE_RETRY_SECONDS: Final = 10.0

@@ -340,7 +340,12 @@ class PairStatus:
     @property
     def is_in_sync(self) -> bool:
         """True if the pair is settled and connected. A disconnected array may not know that its peer has taken over."""
-        return self.is_settled and StatusFlag.LINK_UP in self.flags
+        return self.is_settled and StatusFlag.LINK_UP in self.flags and not self.awaits_tiebreak
+
+    @property
+    def awaits_tiebreak(self) -> bool:
+        """True after a fault, while the pair stays in PAIR until its tiebreak ends. The link may already be back."""
+        return self.arbiter is not Arbiter.NONE and self.protection is Protection.DISCONNECTED
 
     @property
     def state_name(self) -> str:
@@ -351,7 +356,8 @@ class PairStatus:
             return "split brain"
         if self.is_armed:
             return ARMED
-        if self.state in (PairState.COPY, PairState.PAIR) and StatusFlag.LINK_UP not in self.flags:
+        is_disconnected = StatusFlag.LINK_UP not in self.flags or self.awaits_tiebreak
+        if self.state in (PairState.COPY, PairState.PAIR) and is_disconnected:
             return "disconnected"
 
         if self.state is PairState.COPY and self.is_progress_known:

@@ -15,6 +15,7 @@ from storage_model.errors import UserError
 from storage_model.options.sizes import parse_copy_rate
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.timeouts import REPLACEMENT_WAIT_SECONDS
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_json import INCONSISTENT_SIDES
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
@@ -211,6 +212,10 @@ async def resync(pairs: PairAccess, operator: Operator, request: ResyncRequest) 
     check_resync(request)
     name = request.name
     units = await find_selected(pairs, Selection(name, request.single))
+    is_rebuild = await _is_rebuild(pairs, units[0].status, request.source)
+    if not is_rebuild:  # a rebuild ends the tiebreak itself
+        units = await _wait_for_tiebreak(pairs, units, operator)
+
     usage = await pairs.fetch_usage(units)
     _check_one_has_taken_over(units, usage, request.source)
     command = build_resync(units, request.source, is_incomplete=request.incomplete)
@@ -221,7 +226,6 @@ async def resync(pairs: PairAccess, operator: Operator, request: ResyncRequest) 
     # A tear is a group whose volumes end up with the data of different sites.
     if request.source is not None and (tear := await _find_tear(pairs, units, command, request.source)):
         losses.append(tear)
-    is_rebuild = await _is_rebuild(pairs, units[0].status, request.source)
     if is_rebuild:
         text = f"any data of {name} at {units[0].status.peer_name}, which has lost its state, is overwritten"
         losses.append(Loss(LossKind.DATA, name, text))
@@ -233,6 +237,20 @@ async def resync(pairs: PairAccess, operator: Operator, request: ResyncRequest) 
 
     result = await _finish_resync(pairs, units, operator, should_wait=request.wait)
     return await _add_wwid_changes(pairs, units, usage, result)
+
+
+async def _wait_for_tiebreak(pairs: PairAccess, units: list[PairUnit], operator: Operator) -> list[PairUnit]:
+    """Return the status after a pending tiebreak, because it is obsolete until then. Raises UserError."""
+
+    def is_pending(units: Sequence[PairUnit]) -> bool:
+        return any(each.status.awaits_tiebreak for each in units)
+
+    if is_pending(units):
+        units = await follow_progress(pairs, units, operator, is_pending, REPLACEMENT_WAIT_SECONDS)
+    if is_pending(units):
+        problem = f"{units[0].status.group_name}: the tiebreak is not decided, so no resync can start"
+        raise UserError(problem, fix="repair the link or the witness, and repeat the command; see pairvol health")
+    return units
 
 
 async def _finish_resync(
@@ -266,7 +284,7 @@ def _is_resynced(status: PairStatus, command: PairControlOut, source: str | None
     """Return True if a resync from the site ``source``, or else from the primary, has nothing to do."""
     if source is None:
         return is_in_target_state(command, status)
-    is_in_sync = status.state is PairState.PAIR and StatusFlag.LINK_UP in status.flags
+    is_in_sync = status.state is PairState.PAIR and status.is_in_sync
     is_from_primary = _is_this_site(status, "--from", source) is (status.role is PairRole.P_VOL)
     return is_in_sync and is_from_primary and not status.verify_differing_bytes
 

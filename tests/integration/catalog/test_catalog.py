@@ -89,9 +89,6 @@ async def test_site_that_is_restored_from_a_backup_catches_up_with_all_commands(
     await berlin.manage("host add", name=HOST, groups=["shop"])
     await write(berlin, lun)
     await paris.kill()
-    # A resync can end without a copy if the restored site returns before the tiebreak is decided.
-    suspended = await berlin.manage("pair wait", name="shop", state="suspended", timeout=TIMEOUT_SECONDS)
-    assert not suspended["problem"]
     shutil.rmtree(paris.state)
     backup.rename(paris.state)
     await paris.start()

@@ -1,6 +1,7 @@
 """A host's writes through planned stops and network faults, and what health reports of them, in virtual time."""
 
 import asyncio
+import errno
 import time
 from collections.abc import Callable
 from functools import partial
@@ -12,11 +13,12 @@ from storage_model.pair.timeouts import NO_HOST_DELAY_SECONDS, STOP_ESTIMATE_SEC
 from target.api.health_report import Kind
 from target.health.monitor import SECOND_LOGIN_SECONDS
 from target.health.write_watch import REJECTION_SECONDS
+from target.network.listening_sockets import Purpose
 from target.replication.control.group import PairGroup
 from target.replication.failover import handover_queue, planned_stop
 from target.replication.failover.monitor import FailoverMonitor
 from target.replication.replica import failover_state
-from tests.simulation.management.steps import GOOD_DATA, NEW_DATA, Scenario, fill, has_data, query
+from tests.simulation.management.steps import GOOD_DATA, NEW_DATA, Scenario, fill, has_data, is_writable, query
 from tests.simulation.management.world import ADDRESSES, World
 from tests.simulation.management.writer import Writer
 
@@ -166,6 +168,22 @@ def test_stop_does_not_wait_in_vain(simulate: Simulate, scenario: Scenario) -> N
     simulate(scenario)
 
 
+async def stop_both_at_once(world: World) -> None:
+    await add_volume(world, "--active-active")
+    await world.stop()
+
+    for site in world.sites.values():  # the one that has received the group continues alone
+        await site.start_and_wait()
+        if await is_writable(world, "app", site.name):
+            return
+        await site.stop()
+    raise AssertionError("neither site continues alone")
+
+
+def test_arrays_that_stop_together_do_not_return_a_group_to_each_other(simulate: Simulate) -> None:
+    simulate(stop_both_at_once)
+
+
 async def stop_with_slow_handovers(world: World) -> None:
     """The first groups have been handed over for longer than the peer waits before it retries a resync."""
     await add_volume(world)
@@ -227,32 +245,6 @@ async def wait_for_winner(world: World, volume: str = "app") -> tuple[str, float
     raise AssertionError("no site continues")
 
 
-async def cut_link_and_hosts(mode: str, unreachable: tuple[str, ...], expected: str, world: World) -> None:
-    await add_volume(world, mode)
-    writer = await start_host(world)
-
-    for site in unreachable:
-        connect_host(world, site, is_connected=False)
-    world.set_connected("berlin", "paris", is_connected=False)
-    winner, _ = await wait_for_winner(world)
-    assert winner == expected
-
-    connect_host(world, winner, is_connected=True)
-    await writer.stop()
-    assert await writer.check("app") == "complete"
-
-
-@pytest.mark.parametrize(
-    ("unreachable", "winner"),
-    [(("berlin",), "paris"), (("paris",), "berlin"), ((), "berlin"), (("berlin", "paris"), "berlin")],
-)
-@pytest.mark.parametrize("mode", MODES)
-def test_primary_wins_unless_hosts_reach_only_the_secondary(
-    simulate: Simulate, mode: str, unreachable: tuple[str, ...], winner: str
-) -> None:
-    simulate(partial(cut_link_and_hosts, mode, unreachable, winner))
-
-
 async def kill_primary(has_host: bool, world: World) -> None:
     await add_volume(world)
     if has_host:
@@ -310,6 +302,53 @@ def test_only_a_writer_of_the_group_keeps_it_from_a_writer_at_the_secondary(
     simulate: Simulate, mode: str, neighbour: str, winners: list[str]
 ) -> None:
     simulate(partial(cut_line_beside_neighbour, mode, neighbour, winners))
+
+
+REACHES = {"both": ("berlin", "paris"), "berlin": ("berlin",), "paris": ("paris",), "neither": ()}
+
+
+async def cut_link_with_reach(mode: str, writer: str, neighbour: str, world: World) -> None:
+    """The writer of ``app`` and the host of another volume each still reach the sites of one of the ``REACHES``."""
+    await add_volumes(world, mode, "other")
+    host = await start_host(world)
+    await start_neighbour(world, "--volume other")
+
+    for machine, reach in (("host", writer), ("neighbour", neighbour)):
+        for site in world.sites:
+            connect_host(world, site, is_connected=site in REACHES[reach], machine=machine)
+    world.set_connected("berlin", "paris", is_connected=False)
+
+    # A silent writer is restarted at a site that hosts reach.
+    useful_sites = REACHES[writer] or REACHES[neighbour] or REACHES["both"]
+    assert (await wait_for_winner(world))[0] == useful_sites[0]
+
+    connect_host(world, useful_sites[0], is_connected=True)
+    await host.stop()
+    assert await host.check("app") == "complete"
+
+
+@pytest.mark.parametrize("neighbour", REACHES)
+@pytest.mark.parametrize("writer", REACHES)
+@pytest.mark.parametrize("mode", MODES)
+def test_array_that_can_serve_wins_and_else_the_primary(
+    simulate: Simulate, mode: str, writer: str, neighbour: str
+) -> None:
+    simulate(partial(cut_link_with_reach, mode, writer, neighbour))
+
+
+async def lose_portals_without_hosts(sites: tuple[str, ...], expected: str, world: World) -> None:
+    await add_volume(world)
+    portals = [each for site in sites for each in world.sites[site].array.sockets if each.purpose is Purpose.PORTAL]
+    for portal in portals:
+        patch.object(portal, "find_error", return_value=OSError(errno.EADDRNOTAVAIL)).start()
+
+    world.set_connected("berlin", "paris", is_connected=False)
+    assert (await wait_for_winner(world))[0] == expected
+
+
+@pytest.mark.parametrize(("sites", "winner"), [(("berlin",), "paris"), (("berlin", "paris"), "berlin")])
+def test_primary_without_a_portal_yields(simulate: Simulate, sites: tuple[str, ...], winner: str) -> None:
+    simulate(partial(lose_portals_without_hosts, sites, winner))
 
 
 async def cut_line_with_several_groups(options: str, world: World) -> None:
@@ -372,6 +411,28 @@ async def lose_site_with_neighbour(world: World) -> None:
 
 def test_site_loss_delays_only_groups_whose_hosts_are_all_lost(simulate: Simulate) -> None:
     simulate(lose_site_with_neighbour)
+
+
+# A resync during a tiebreak
+
+
+async def resync_during_tiebreak(world: World) -> None:
+    await add_volume(world)
+    for address in ADDRESSES.values():
+        world.network.block(address, world.etcd.machine.name)
+    world.set_connected("berlin", "paris", is_connected=False)
+    await asyncio.sleep(3)
+
+    refused = await world.pairvol("pair resync app --from berlin")
+    assert refused.status and "the tiebreak is not decided" in refused.error
+    assert "in progress; retry" in (await world.pairvol("cci pairresync app --force")).error
+
+    world.loop.call_later(1, partial(world.set_connected, "berlin", "paris", is_connected=True))
+    assert "app: in sync" in await world.must("pair resync app --from berlin --wait")
+
+
+def test_resync_waits_for_a_tiebreak_and_never_calls_its_pair_in_sync(simulate: Simulate) -> None:
+    simulate(resync_during_tiebreak)
 
 
 # Health
