@@ -12,6 +12,7 @@ from math import inf
 
 from storage_model.errors import list_names
 from storage_model.options.sizes import format_bytes
+from storage_model.pair.record import MIRRORED_STATES
 from storage_model.pair.replica_state import is_copy_target
 from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.timeouts import (
@@ -109,7 +110,8 @@ class ResyncWait:
         progress = _describe_progress(awaited)
         if now - self._logged_at >= _LOG_INTERVAL_SECONDS:
             self._logged_at = now
-            log.warning("stop: %s; hosts are served meanwhile, and a second signal skips the wait", progress)
+            service = "host I/O is held" if any(each.group.is_partitioned for each in awaited) else "hosts are served"
+            log.warning("stop: %s; %s meanwhile, and a second signal skips the wait", progress, service)
         return progress
 
     def log_obstacles(self) -> None:
@@ -154,7 +156,8 @@ def depends_on_this_array(replica: Replica) -> bool:
     if replica.is_failover_ready and (replica.group.is_partitioned or not replica.is_connected):
         return not replica.group.is_isolated  # the peer has not won yet, and may be unable to
     if not replica.is_connected:
-        return failover_state.is_standalone(replica)
+        is_being_suspended = replica.role is PairRole.P_VOL and replica.state in MIRRORED_STATES
+        return is_being_suspended or failover_state.is_standalone(replica)
     if replica.state not in (PairState.COPY, PairState.PSUE):
         return False
     return replica.role is PairRole.P_VOL or is_copy_target(replica.record, PairRole.P_VOL)

@@ -54,8 +54,8 @@ class Excuse(StrEnum):
     NOT_IN_SYNC = "only the lost site had all data"
     IN_DOUBT = "paris died during the handover, and may have committed it"
     NO_WITNESS = "without the witness as the arbiter, only the primary may continue"
-    CRASH_WITHOUT_WITNESS = "without a witness, a primary that has crashed waits for its peer"
-    UNKNOWN_OUTCOME = "QEMU does not retry a write whose outcome an unplanned failover has left unknown"
+    RESTART_WITHOUT_WITNESS = "without a witness, a primary that restarts from a mirrored pair waits for its peer"
+    QEMU = "QEMU does not retry the commands in flight that an unplanned failover ends with ALUA transition"
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +90,10 @@ class Stop:
         return [each for each in StopFault if self.witness == "witness" or each is not StopFault.LOSE_WITNESS]
 
     @property
+    def is_host_qemu(self) -> bool:
+        return self.host == "paris" and self.mode != "quorum"
+
+    @property
     def is_possible(self) -> bool:
         if self.background == "return":  # paris has lost its primaries
             return self.primary == "berlin" and (self.host != "paris" or self.mode == "active")
@@ -114,6 +118,7 @@ class _StopCell:
         self._step = step
         self._steps = 0
         self._is_counting = False
+        self._is_exiting = False
         self._records: list[object] = []
         self._host: LinuxHost | None = None
         self._injection: asyncio.Task[None] | None = None
@@ -184,7 +189,7 @@ class _StopCell:
             access = f"--group shop --near {sites[0]}" if has_quorum_disk else "--volume app"
             settings = await query(world, f"host add iqn.2026-11.org.example:host {access}")
             mapped = ["app"] if stop.host == "multipath" else []
-            self._host = LinuxHost(world, settings, sites, mapped, is_qemu=stop.host == "paris" and not has_quorum_disk)
+            self._host = LinuxHost(world, settings, sites, mapped, is_qemu=stop.is_host_qemu)
             self._host.pause_seconds = _WRITE_PAUSE_SECONDS
             self._host.start("vote" if has_quorum_disk else "")
         await world.must("pair wait app protected")
@@ -230,6 +235,7 @@ class _StopCell:
 
         async def stop() -> None:
             await site.process.start(site.array.prepare_stop(lambda progress: None))
+            self._is_exiting = self._is_counting
             self._on_step()
             await site.stop()
 
@@ -301,10 +307,17 @@ class _StopCell:
         if fault is StopFault.KILL_PARIS:
             if is_paris_primary and paris is not None and paris.state is not PairState.PAIR:
                 return Excuse.NOT_IN_SYNC
-            return Excuse.NO_WITNESS if is_paris_primary and not is_witness_arbiter else None
+            if (coming := berlin.saving.pending_epoch) is not None and coming.state is PairState.PSUE:
+                return Excuse.IN_DOUBT
+            if is_witness_arbiter:
+                return None
+            if is_paris_primary:
+                return Excuse.NO_WITNESS
+            is_exiting_as_arbiter = self._is_exiting and berlin.is_failover_ready
+            return Excuse.RESTART_WITHOUT_WITNESS if is_exiting_as_arbiter else None
 
         if fault is StopFault.RESTART_PARIS:
-            return Excuse.CRASH_WITHOUT_WITNESS if self._stop.witness == "nowitness" else None
+            return Excuse.RESTART_WITHOUT_WITNESS if self._stop.witness == "nowitness" else None
 
         if is_paris_primary:
             return None
@@ -339,7 +352,8 @@ class _StopCell:
 
         excuse = self._excuse
         if has_errors:
-            if not problems and stop.host == "paris" and self._fault in (StopFault.CUT_LINK, StopFault.KILL_BERLIN):
-                excuse = Excuse.UNKNOWN_OUTCOME
+            is_failover = self._fault in (StopFault.CUT_LINK, StopFault.KILL_BERLIN, StopFault.RESTART_PARIS)
+            if not problems and stop.is_host_qemu and is_failover:
+                excuse = Excuse.QEMU
             problems.append("the host has had an I/O error")
         return StopOutcome(self._steps, problems, excuse)

@@ -15,8 +15,9 @@ REGRESSIONS = (
     # The group waited for its host until the container was killed.
     "passive-berlin-nowitness-resync-berlin/kill-berlin/1[12]",
     "passive-berlin-nowitness-return-multipath/kill-berlin/17",
-    # Berlin exited before it had noticed the death of paris, and could not continue after its restart.
+    # Berlin exited before it had noticed the death of paris, and so stranded the group.
     "active-berlin-nowitness-calm-multipath/kill-paris/3",
+    "active-berlin-witness-return-none/restart-paris/3",
 )
 
 
