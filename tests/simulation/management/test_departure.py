@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
+from storage_model.pair.states import PairRole
 from storage_model.pair.timeouts import STOP_GRACE_SECONDS, STOP_PATH_CHANGE_SECONDS
 from target.array import departure
 from target.replication.replica import failover_state
@@ -62,6 +63,13 @@ def has_taken_over(world: World, site: str, volume: str) -> bool:
     peer = world.sites[site].array.peer
     assert peer is not None
     return failover_state.is_standalone(peer.controls[volume].replica)
+
+
+def is_primary(world: World, site: str, volume: str) -> bool:
+    """Unlike :func:`has_taken_over`, this also shows a handover while the link is still up."""
+    peer = world.sites[site].array.peer
+    assert peer is not None
+    return peer.controls[volume].replica.role is PairRole.P_VOL
 
 
 async def restart_in_turn(mode: str, world: World) -> None:
@@ -140,7 +148,7 @@ async def stop_both_arrays(world: World) -> None:
     began = time.monotonic()
     await asyncio.gather(*(begin_stop(world, site) for site in BOTH))
     assert time.monotonic() - began < 1
-    assert not any(has_taken_over(world, site, "app") for site in BOTH)
+    assert not is_primary(world, "paris", "app")
 
 
 def test_arrays_that_stop_together_send_no_host_to_each_other(simulate: Simulate) -> None:
@@ -199,7 +207,7 @@ async def interrupt_wait_for_resync(mode: str, is_killed: bool, world: World) ->
     stopping = begin_stop(world, "berlin")
     await asyncio.sleep(4)  # longer than paris waits before it retries a resync
     assert not stopping.done()
-    assert not single.errors and not has_taken_over(world, "paris", "single")
+    assert not single.errors and not is_primary(world, "paris", "single")
 
     if is_killed:
         world.sites["berlin"].freeze(loses_power=False)()
