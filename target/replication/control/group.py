@@ -204,7 +204,7 @@ class PairGroup:
             return vote
 
         if frame.type is FrameType.REQUEST and frame.flags & RequestFlag.HOLD:
-            self._hold_for_peer.release()
+            await self._hold_for_peer.finish()  # an earlier attempt may have ended without a proposal
             self._hold_for_peer = self._make_host_hold()
             await self._hold_for_peer.acquire()
             return Frame(FrameType.ANSWER)

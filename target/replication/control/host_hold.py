@@ -65,6 +65,12 @@ class HostHold:
             unit.release_commands(self._released)
         self._released.set()
 
+    async def finish(self) -> None:
+        """Release the commands, and wait until they have started, so that the next hold drains them."""
+        self.release()
+        if self._timer is not None:
+            await self._timer  # it waits for the same event as the commands, and ends after they have resumed
+
     def _on_unit_drained(self) -> None:
         self._busy_count -= 1
         if not self._busy_count:

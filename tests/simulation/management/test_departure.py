@@ -155,6 +155,40 @@ def test_arrays_that_stop_together_send_no_host_to_each_other(simulate: Simulate
     simulate(stop_both_arrays)
 
 
+async def signal_again_during_hold(world: World) -> None:
+    """The first handover ends after its request for the hold, so paris still holds a write at the second."""
+    await add_volumes(world, ACTIVE, "app")
+    await start_host(world, "host", "app", mapped=["app"])
+    settings = await query(world, "host add iqn.2026-11.org.example:guest --volume app")
+    guest = LinuxHost(world, settings, ["paris"], [], is_qemu=True)
+    guest.start()
+    await asyncio.sleep(2)
+
+    peer = world.sites["paris"].array.peer
+    assert peer is not None
+    unit = peer.controls["app"].pair.unit
+    hold_commands = unit.hold_commands
+    stopping = begin_stop(world, "berlin")
+
+    def signal_and_hold(released: asyncio.Event, on_drained: Callable[[], None]) -> None:
+        stopping.cancel()
+        hold_commands(released, on_drained)
+
+    with patch.object(unit, "hold_commands", signal_and_hold):
+        await asyncio.wait([stopping])
+    await asyncio.sleep(0.2)
+    assert not is_primary(world, "paris", "app")
+
+    await world.sites["berlin"].stop()
+    await asyncio.sleep(1)
+    assert has_taken_over(world, "paris", "app")
+    assert not guest.errors
+
+
+def test_second_signal_during_a_handover_fails_no_write_at_the_peer(simulate: Simulate) -> None:
+    simulate(signal_again_during_hold)
+
+
 async def stop_without_second_path(mode: str, world: World) -> None:
     await add_volumes(world, mode, "app")
     await start_host(world, "host", "app", mapped=["app"], sites=["berlin"])
