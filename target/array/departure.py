@@ -236,10 +236,12 @@ class Departure:
 
     def _is_due(self, group: PairGroup, hosts: _GroupHosts, wait: _Wait) -> bool:
         """Return True if ``group`` is to be handed over now, while the sessions are open."""
-        if wait is _Wait.NONE or not is_in_sync(group):
+        if not is_in_sync(group):
             return False
-        if self._elapsed_seconds >= STOP_GRACE_SECONDS:
+        if self._elapsed_seconds >= STOP_GRACE_SECONDS:  # even in the last round, because the sessions close slowly
             return True
+        if wait is _Wait.NONE:
+            return False
 
         # No host notices the handover of an active/active group, unless the link fails afterwards.
         if group.is_active_active or not hosts.unmovable:

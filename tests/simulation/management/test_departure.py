@@ -193,8 +193,11 @@ async def stop_without_second_path(mode: str, world: World) -> None:
     await add_volumes(world, mode, "app")
     await start_host(world, "host", "app", mapped=["app"], sites=["berlin"])
 
-    assert STOP_GRACE_SECONDS <= await stop_service(world, "berlin") < 9
-    assert has_taken_over(world, "paris", "app")
+    # The closing of the sessions can take the rest of the container's time, so the group must have left before.
+    began = time.monotonic()
+    await begin_stop(world, "berlin")
+    assert STOP_GRACE_SECONDS <= time.monotonic() - began < 9
+    assert is_primary(world, "paris", "app")
 
 
 @pytest.mark.parametrize("mode", [ACTIVE, PASSIVE])
