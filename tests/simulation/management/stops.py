@@ -2,8 +2,8 @@
 
 The property: if a running array has a current replica, and the rules allow it to continue, then a host that reaches it
 is served within the documented time, and gets no status that its initiator would turn into an I/O error. ``Excuse``
-lists the combinations in which no array can do that. Each rests on the state at the moment of the fault, so that a poor
-decision of the product excuses nothing.
+lists the combinations in which no array can do that. Except for a handover in doubt, they rest on the state at the
+moment of the fault, so that a poor decision of the product is no excuse.
 
 The steps are two moments before the signal, the signal itself, each durable step that changes the pair, every 2 s
 of the wait, and the closing of the sessions.
@@ -338,8 +338,11 @@ class _StopCell:
         is_undisturbed = self._fault in (None, StopFault.LOSE_WITNESS)
         problems = []
 
+        # An excuse covers only an outage, with its consequences.
+        excuse = None
         if not await is_writable(self._world, "app", survivor):
             problems.append(f"{survivor} does not serve app")
+            excuse = self._excuse
         if stop.background == "resync" and is_undisturbed and not await is_writable(self._world, "bulk", survivor):
             problems.append(f"{survivor} does not serve bulk")
 
@@ -350,7 +353,6 @@ class _StopCell:
             if pause_seconds > (PLANNED_PAUSE_SECONDS if is_planned else self._pause_limit_seconds):
                 problems.append(f"the host has paused for {pause_seconds:.1f} s")
 
-        excuse = self._excuse
         if has_errors:
             is_failover = self._fault in (StopFault.CUT_LINK, StopFault.KILL_BERLIN, StopFault.RESTART_PARIS)
             if not problems and stop.is_host_qemu and is_failover:
