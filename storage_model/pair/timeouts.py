@@ -180,8 +180,7 @@ NO_HOST_DELAY_SECONDS: Final = 2.0
 """Additional time that an array waits before the tiebreak at the witness if the group's hosts do not answer its ping,
 and the peer has last reported a host. The array that those hosts reach then wins."""
 UNREACHABLE_DELAY_SECONDS: Final = 2 * NO_HOST_DELAY_SECONDS
-"""The same time if no host at all answers, or if the array has lost all its portals. A peer that any host reaches then
-wins."""
+"""The same time if no host at all answers. A peer that any host reaches then wins."""
 RESTART_LINK_DELAY_SECONDS: Final = LINK_FLAP_SECONDS + P_VOL_HEAD_START_SECONDS
 """Time for which an array keeps the link down after a crash if it has a P-VOL whose arbiter is the witness, so that the
 peer takes over. Otherwise an array that crashes repeatedly could keep the P-VOL and leave the peer's replica stale.
@@ -250,7 +249,8 @@ ISOLATION_MAX_SECONDS: Final = 60.0
 """Limit on that minimum time, which doubles whenever the state directory fails again within this time."""
 
 FAILED_DISK_DELAY_SECONDS: Final = 7.0
-"""Additional time that an array waits before the tiebreak if its disk has failed, so that a live peer wins."""
+"""Additional time that an array waits before the tiebreak if its disk has failed, or if it has lost all its portals, so
+that a live peer wins."""
 
 assert PEER_REQUEST_STALL_SECONDS < LINK_REQUEST_TIMEOUT_SECONDS, "a stalled disk must fail its pair, not the link"
 assert RESYNC_IMAGE_TIMEOUT_SECONDS < DISPENSABLE_REQUEST_STALL_SECONDS, "a slow snapshot must not count as a stall"

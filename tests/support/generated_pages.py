@@ -56,7 +56,7 @@ _HOST_VISIBLE_TIMEOUTS = {
     "LINK_FLAP_SECONDS": "Time that the primary waits after a link loss before it claims the tiebreak",
     "P_VOL_HEAD_START_SECONDS": "Additional time that the secondary waits, so that a live primary wins",
     "NO_HOST_DELAY_SECONDS": "Additional time that an array waits if the hosts of a group do not answer it",
-    "UNREACHABLE_DELAY_SECONDS": "The same if no host at all answers it, or if it has lost all its portals",
+    "UNREACHABLE_DELAY_SECONDS": "The same if no host at all answers it",
     "WITNESS_REQUEST_TIMEOUT_SECONDS": "Limit for one request to the witness",
     "MAX_IO_HOLD_SECONDS": "Longest time that a host command is held while a tiebreak is undecided",
     "COMMIT_TIMEOUT_SECONDS": "Limit for the RESERVE of a quorum disk; the shim's `--deadline` must be longer",

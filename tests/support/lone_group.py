@@ -15,6 +15,7 @@ class LoneGroupArray:
     heartbeat: Heartbeat
     can_save: Callable[[], bool]
     is_stopping: bool = False
+    has_portal: bool = True
 
     def find_quorum_site(self) -> str:
         return ""

@@ -32,7 +32,8 @@ class HostReach:
     def __init__(self, controls: Mapping[str, PairControl], has_lost_portals: Callable[[], bool], sleep: Sleep) -> None:
         self._controls = controls
         self._has_lost_portals = has_lost_portals
-        self._has_portal = True
+        self.has_portal = True
+        """False if no host could connect, as of the latest :meth:`check_portals`."""
         self._sleep = sleep
         self._has_peer_hosts = False
         self._answered: dict[str, ITNexus] = {}
@@ -48,17 +49,17 @@ class HostReach:
     def find_claim_delay(self, group: PairGroup) -> float:
         """Return the seconds by which to delay the claim of ``group``. The first case that applies decides:
 
-        - No host has answered, although the peer had one, or this array has no portal: the longest delay, even for a
-          group without hosts, because this array seems to be cut off.
         - The peer had no host at all: none.
+        - No host at all has answered: the longer delay, even for a group without hosts, because this array seems to be
+          cut off.
         - A host of the group has answered, and may write to it: none.
         - Otherwise the shorter delay if a host of the group has not answered. A read-only host therefore cannot keep
           the group from a writer that reaches only the peer, and a group without hosts is not delayed.
         """
-        if not self._answered and (self._has_peer_hosts or not self._has_portal):
-            return UNREACHABLE_DELAY_SECONDS
         if not self._has_peer_hosts:
             return 0.0
+        if not self._answered:
+            return UNREACHABLE_DELAY_SECONDS
 
         delay_seconds = 0.0
         for replica in group.replicas.values():
@@ -72,7 +73,7 @@ class HostReach:
 
     def check_portals(self) -> None:
         """Test whether hosts could connect. That takes system calls, so the groups share the result."""
-        self._has_portal = not self._has_lost_portals()
+        self.has_portal = not self._has_lost_portals()
 
     def on_peer_report(self, *, has_hosts: bool) -> None:
         self._has_peer_hosts = has_hosts
@@ -82,7 +83,7 @@ class HostReach:
         self.check_portals()
         self._cancel_pings()
         self._answered.clear()
-        if (self._has_peer_hosts or not self._has_portal) and not self._is_stopped:
+        if self._has_peer_hosts and not self._is_stopped:
             self._pings = create_task(self._ping_hosts())
 
     def stop(self) -> None:

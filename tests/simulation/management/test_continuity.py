@@ -336,8 +336,13 @@ def test_array_that_can_serve_wins_and_else_the_primary(
     simulate(partial(cut_link_with_reach, mode, writer, neighbour))
 
 
-async def lose_portals_without_hosts(sites: tuple[str, ...], expected: str, world: World) -> None:
+async def lose_portals(sites: tuple[str, ...], has_host: bool, expected: str, world: World) -> None:
     await add_volume(world)
+    if has_host:  # its only session is at berlin, and dies with the portal
+        connect_host(world, "paris", is_connected=False)
+        await start_host(world)
+        connect_host(world, "berlin", is_connected=False)
+
     portals = [each for site in sites for each in world.sites[site].array.sockets if each.purpose is Purpose.PORTAL]
     for portal in portals:
         patch.object(portal, "find_error", return_value=OSError(errno.EADDRNOTAVAIL)).start()
@@ -347,8 +352,11 @@ async def lose_portals_without_hosts(sites: tuple[str, ...], expected: str, worl
 
 
 @pytest.mark.parametrize(("sites", "winner"), [(("berlin",), "paris"), (("berlin", "paris"), "berlin")])
-def test_primary_without_a_portal_yields(simulate: Simulate, sites: tuple[str, ...], winner: str) -> None:
-    simulate(partial(lose_portals_without_hosts, sites, winner))
+@pytest.mark.parametrize("has_host", [True, False])
+def test_primary_without_a_portal_yields(
+    simulate: Simulate, sites: tuple[str, ...], has_host: bool, winner: str
+) -> None:
+    simulate(partial(lose_portals, sites, has_host, winner))
 
 
 async def cut_line_with_several_groups(options: str, world: World) -> None:
