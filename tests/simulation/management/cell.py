@@ -159,6 +159,7 @@ async def _add_volumes(world: World) -> tuple[Backup, dict[str, Any]]:
     for line in SETUP:
         await world.must(line)
     host = json.loads(await world.must(f"host add {NODE} --volume db log solo --json"))
+    await world.sites["berlin"].stop()  # so that paris has the primary of db, whatever the timing of a stop is
     return await world.stop(), host
 
 
