@@ -109,15 +109,14 @@ class Departure:
 
         while True:
             at_peer = await self._fetch_peer_paths()
-            resync_progress = resyncs.poll()
-            if host_progress := await self._run_round(at_peer, is_resyncing=bool(resync_progress)):
-                self._log_once(host_progress)
+            is_resyncing = resyncs.poll(report)
+            if progress := await self._run_round(at_peer, is_resyncing=is_resyncing):
+                self._log_once(progress)
+                report(progress)
 
             # Poll again before the end, because the link may have failed during the round.
-            progress = resync_progress or host_progress or resyncs.poll()
-            if not progress:
+            if not (is_resyncing or progress or resyncs.poll(report)):
                 break
-            report(progress)
             await asyncio.sleep(round_seconds)
 
         resyncs.log_obstacles()

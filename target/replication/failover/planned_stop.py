@@ -84,8 +84,8 @@ class ResyncWait:
         self._obstacles: dict[str, list[Replica]] = {}
         self._logged_at = -inf
 
-    def poll(self) -> str:
-        """Return the progress as text, or "" if no group gains from a longer wait."""
+    def poll(self, report: Callable[[str], None]) -> bool:
+        """Return True while a group gains from a longer wait. ``report`` gets the progress, every few seconds."""
         now = self._clock()
         dependent = self._list_dependent()
         for group in dict.fromkeys(each.group for each in dependent if each.group not in self._seen_groups):
@@ -104,15 +104,14 @@ class ResyncWait:
                 self._obstacles.setdefault(reason, []).extend(replicas)
             else:
                 awaited += replicas
-        if not awaited:
-            return ""
 
-        progress = _describe_progress(awaited)
-        if now - self._logged_at >= _LOG_INTERVAL_SECONDS:
+        if awaited and now - self._logged_at >= _LOG_INTERVAL_SECONDS:
             self._logged_at = now
+            progress = _describe_progress(awaited)
             service = "host I/O is held" if any(each.group.is_partitioned for each in awaited) else "hosts are served"
             log.warning("stop: %s; %s meanwhile, and a second signal skips the wait", progress, service)
-        return progress
+            report(progress)
+        return bool(awaited)
 
     def log_obstacles(self) -> None:
         """Log the groups that the latest poll has given up, with the reason and the consequence."""

@@ -436,7 +436,7 @@ async def resync_during_tiebreak(world: World) -> None:
     assert "in progress; retry" in (await world.pairvol("cci pairresync app --force")).error
 
     world.loop.call_later(1, partial(world.set_connected, "berlin", "paris", is_connected=True))
-    assert "app: in sync" in await world.must("pair resync app --from berlin --wait")
+    assert "app: in sync" in await world.must("pair resync app --wait")
 
 
 def test_resync_waits_for_a_tiebreak_and_never_calls_its_pair_in_sync(simulate: Simulate) -> None:
