@@ -177,6 +177,9 @@ def test_site_loss_is_a_short_story_without_a_shutdown(
     pair.wait_for_failover()
     pair.b.host().execute(Reserve6())
     lines = [line.text for line in summarize(history.events) if line.category == "pair"]
+
+    # This line appears only if a heartbeat has reported the host in the moment before the kill.
+    lines = [line for line in lines if not line.endswith("a gets the head start")]
     assert lines[-5:] == [
         "pair quorum: armed -> in sync, owner none -> node-a at a: a host won the quorum volume",
         ANY,  # the start of the tiebreak
