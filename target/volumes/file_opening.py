@@ -65,7 +65,7 @@ def _check_is_raw(descriptor: int, path: Path, *, has_right_size: bool) -> None:
     if container := identify_container(os.pread(descriptor, SIGNATURE_BYTES, 0), path, f"volume file {path}"):
         fix = f"convert it with {container.format_conversion(path)}"
         if container.can_import:
-            fix = format_command("import it with pairvol volume add NAME --from {}", path)
+            fix = format_command("import it with pairvol volume add NAME --from {} --local", path)
         raise UserError(
             f"volume file {path}: it is a {container.name} image,"
             " and hosts would see the container instead of its data",

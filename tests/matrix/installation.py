@@ -71,7 +71,7 @@ class Kind(StrEnum):
     def options(self) -> str:
         """The options of ``volume add``."""
         if self not in PAIRED:
-            return ""
+            return "--local"
         mode = "--active-active" if self in ACTIVE_ACTIVE else "--active-passive"
         return f"{mode} --quorum" if self in (Kind.QUORUM, Kind.ACTIVE_ACTIVE_QUORUM) else mode
 
@@ -229,7 +229,7 @@ class MatrixSetup:
             berlin.use_file(f"{self._array_section}[[volumes]]\n{settings}\n")
             await self.must(berlin, "config reload")
         else:
-            options = self.kind.options if is_db_paired else "--local --quorum" * ("--quorum" in self.kind.options)
+            options = self.kind.options if is_db_paired else "--local" + " --quorum" * ("--quorum" in self.kind.options)
             await self.must(berlin, f"volume add db {VOLUME_BYTES} --lun 0 --file {file} {options}")
         await self.must(berlin, f"volume add other {VOLUME_BYTES} --lun 1 --active-active")
         await self.must(berlin, f"host add {self.backup_host.iqn} --no-chap")

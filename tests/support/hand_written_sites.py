@@ -298,7 +298,9 @@ class PairOfManagedVolumes(HandWrittenSites):
         lun = len(self.pairs)
         for array in (self.a, self.b):
             file = array.state / str((pair.backends or {}).get(array.site, {}).get("file", pair.file_name))
-            await manage(array.state, "volume add", name=pair.name, size=pair.size, lun=lun, file=str(file))
+            await manage(
+                array.state, "volume add", name=pair.name, size=pair.size, lun=lun, file=str(file), mode="local"
+            )
         mode = {"mode": "active/active"} if pair.active_active else {"mode": "active/passive", "fence": pair.fence}
         await manage(self.a.state, "volume add", name=pair.name, group=pair.group or None, **mode)
         self.pairs = (*self.pairs, pair)

@@ -44,6 +44,13 @@ NUMBERS = {
     "api": API_VERSION,
 }
 
+DELIBERATE_BREAKS = {
+    # On joined sites, volume add no longer defaults to a local volume. No array sends this request to its peer.
+    'api /v1/volume/add.request.mode: enum = "local"': "api /v1/volume/add.request.mode: enum | null = null",
+    'link VolumeAddRequest.mode: Mode = "local"': "link VolumeAddRequest.mode: Mode | none = null",
+}
+"""The facts of the previous release that were replaced without a new number. The changelog must announce each."""
+
 _AREAS = {
     r"storage_model\.formats(\.Request)?$": ("link",),
     r"target\.command_line": (),
@@ -91,7 +98,7 @@ def _find_areas(qualified_name: str) -> tuple[str, ...]:
 
 def find_changes(frozen: Collection[str], current: dict[str, Fact], area: str) -> list[str]:
     """Return the incompatible differences in ``area``, as lines that start with - or +."""
-    old = {line for line in frozen if line.startswith(f"{area} ")}
+    old = {DELIBERATE_BREAKS.get(line, line) for line in frozen if line.startswith(f"{area} ")}
     owners = {re.split(r"[ .:]", line)[1] for line in old}
     added = [
         f"+ {line}"

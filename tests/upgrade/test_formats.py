@@ -11,7 +11,14 @@ from target.backup.model.policy import Policy
 from target.backup.model.records import DamageRecord, Manifest
 from target.state import metadata_store
 from tests.upgrade.fact import Fact
-from tests.upgrade.formats import NUMBERS, describe_formats, describe_record, find_changes, find_unreadable
+from tests.upgrade.formats import (
+    DELIBERATE_BREAKS,
+    NUMBERS,
+    describe_formats,
+    describe_record,
+    find_changes,
+    find_unreadable,
+)
 from tests.upgrade.freeze import check_numbers, is_frozen, record_formats
 from tests.upgrade.frozen import PREVIOUS_VERSION, SUPPORTED_VERSIONS, FrozenVersion
 
@@ -51,6 +58,11 @@ def test_format_is_unchanged_since_its_number_was_frozen(version: FrozenVersion)
                 'See "Format changes" in storage_model/README.md.',
             )
             pytest.fail("\n".join((f"{area} format {number} has changed:", *changes, *advice)), pytrace=False)
+
+
+def test_deliberate_breaks_are_those_since_the_previous_release() -> None:
+    frozen = PREVIOUS_VERSION.formats.read_text().splitlines()
+    assert DELIBERATE_BREAKS.keys() <= set(frozen), "delete the entries that have been released"
 
 
 def test_data_of_the_previous_release_stays_readable_under_a_new_number() -> None:

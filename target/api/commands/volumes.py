@@ -29,7 +29,8 @@ class VolumeAddRequest(SettingsRequest, frozen=True):
     name: str
     size: str | None = None
     """By default, that of the existing volume or backing store."""
-    mode: Mode = Mode.LOCAL
+    mode: Mode | None = None
+    """Local at a single site. Joined sites require it for a new volume, unless ``group`` or an option implies it."""
     lun: int | None = None
     block: int | str | None = None
     """By default 512, or the block size of the partition table in ``image``."""

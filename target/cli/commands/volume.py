@@ -63,7 +63,8 @@ _IDENTITY_ADVICE = dict.fromkeys(
 )
 _ADD_EPILOG = """\
 --quorum and --auto-failover need two sites, and imply --active-passive unless you give another mode.
-Any other volume without a mode takes that of an existing --group, or else exists at this site only.
+A volume without a mode takes that of an existing --group. Otherwise a single site adds a local volume, and joined sites
+require --active-active, --active-passive or --local, unless the volume is --write-protected, which implies --local.
 An existing local volume of that name is replicated, and keeps its data. An interrupted command completes by itself.
 An active/passive volume inherits automatic failover or the fence level from its group. By default, a new group has
 automatic failover if it starts with a quorum disk, and otherwise the fence level never.
@@ -74,8 +75,8 @@ device at the other site, first add the volume there with --file.
 examples:
   pairvol volume add db 100G --active-active --group shop
   pairvol volume add quorum 16M --quorum --group cluster
-  pairvol volume add vm --from vm.qcow2
-  pairvol volume add old --file /dev/vg0/old"""
+  pairvol volume add vm --from vm.qcow2 --active-passive
+  pairvol volume add old --file /dev/vg0/old --local"""
 
 _SET_EPILOG = """\
 --local keeps the volume at this site, and removes the other replica but not its file. It also works if the other site
@@ -207,6 +208,8 @@ def _build_add_request(args: argparse.Namespace) -> VolumeAddRequest:
 
         captured = read_identity_options(given.pop("identity"), None if args.size else args.file)
         given = captured | given
+
+    # An array of release 0.5.0 takes a request without a mode for a local volume, so the implied mode is spelt out.
     given["inherit_mode"] = args.mode is None and args.group is not None
     if args.quorum or args.fence is Fence.AUTO:
         given.setdefault("mode", Mode.ACTIVE_PASSIVE)
@@ -313,7 +316,7 @@ def _add_list_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _format_list(result: VolumeListResult) -> Output:
     if not result.volumes:
-        return f"{result.site} has no volumes; add one with pairvol volume add NAME SIZE"
+        return f"{result.site} has no volumes; add one with pairvol volume add NAME SIZE and {_MODES}"
     rows = [
         (
             each.name,

@@ -275,7 +275,7 @@ async def test_copy_of_the_peers_file_gets_its_own_wwid(tmp_path: Path) -> None:
     async with HandWrittenSites(tmp_path, [PairSpec("data")]) as arrays:
         await arrays.create()
         copy = shutil.copy2(arrays.a.state / "data.vol", tmp_path / "copy.img")
-        await manage(arrays.b.state, "volume add", name="copy", size="4MiB", file=str(copy))
+        await manage(arrays.b.state, "volume add", name="copy", size="4MiB", file=str(copy), mode="local")
         assert len({each["wwid"] for each in (await manage(arrays.b.state, "volume list"))["volumes"]}) == 2
 
 

@@ -45,7 +45,7 @@ async def test_volume_that_leaves_its_group_is_announced_and_not_restored(instal
     await installation.add_backup("log")
     with pytest.raises(UserError, match="first run pairvol backup remove log"):
         await berlin.manage("volume set", name="log", mode="active/active", group="shop")
-    await paris.manage("volume add", name="log", size=str(SIZE_BYTES))
+    await paris.manage("volume add", name="log", size=str(SIZE_BYTES), mode="local")
     with pytest.raises(UserError, match="belongs to another volume log, at berlin"):
         await paris.manage("backup restore", name="log", force=True)
 
@@ -53,7 +53,7 @@ async def test_volume_that_leaves_its_group_is_announced_and_not_restored(instal
 async def test_schedule_stays_with_the_data_and_ends_with_a_removed_site(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     paris = installation.sites.paris
-    await paris.manage("volume add", name="own", size="1M")
+    await paris.manage("volume add", name="own", size="1M", mode="local")
     for name in ("db", "log", "own"):
         await paris.manage("backup add", name=name, token=installation.token, every=RARELY)
     await berlin.manage("volume set", name="db", mode="local", force=True)
@@ -69,7 +69,7 @@ async def test_schedule_stays_with_the_data_and_ends_with_a_removed_site(install
 
 async def test_sanitize_reaches_the_next_point_and_no_earlier_one(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
-    await berlin.manage("volume add", name="own", size=str(SIZE_BYTES))
+    await berlin.manage("volume add", name="own", size=str(SIZE_BYTES), mode="local")
     await scribble(berlin, "own", 0, SIZE_BYTES)
     data = await read_all(berlin, "own")
     first = await installation.add_backup("own")
@@ -120,7 +120,8 @@ async def test_slow_transfer_leaves_the_space_to_older_snapshots(installation: S
         return bool((await berlin.manage("backup list"))["schedules"][0]["total_bytes"])
 
     async with small_file_system(tmp_path / "small", space_bytes):
-        await berlin.manage("volume add", name="big", size=str(size_bytes), file=str(tmp_path / "small/big.img"))
+        file = str(tmp_path / "small/big.img")
+        await berlin.manage("volume add", name="big", size=str(size_bytes), file=file, mode="local")
         await scribble(berlin, "big", 0, size_bytes)
         data = await read_all(berlin, "big")
         _ = await berlin.manage("snapshot create", name="big", snapshot="kept")
@@ -137,7 +138,7 @@ async def test_slow_transfer_leaves_the_space_to_older_snapshots(installation: S
 
 async def test_transfer_that_does_not_fit_returns_its_space(small_vault: None, installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
-    await berlin.manage("volume add", name="big", size="32M")
+    await berlin.manage("volume add", name="big", size="32M", mode="local")
     await scribble(berlin, "big", 0, SIZE_BYTES)
     data = await read_all(berlin, "big")
     first = await installation.add_backup("big")
@@ -172,7 +173,7 @@ async def test_schedules_end_with_the_removal_of_their_last_volume(installation:
     berlin = installation.sites.berlin
     paris = installation.sites.paris
     for site in (berlin, paris):
-        await site.manage("volume add", name="own", size="1M")
+        await site.manage("volume add", name="own", size="1M", mode="local")
     for name in ("shop", "own"):
         await installation.add_backup(name)
         await berlin.manage("snapshot schedule", name=name, every=RARELY, keep=1)

@@ -130,7 +130,7 @@ async def test_vault_without_room_serves_a_point_and_copies_it_later(
     berlin = installation.sites.berlin
     oslo = installation.oslo
     size_bytes = 15 << 20
-    await berlin.manage("volume add", name="big", size=str(size_bytes), full=True)
+    await berlin.manage("volume add", name="big", size=str(size_bytes), full=True, mode="local")
     await scribble(berlin, "big", 0, size_bytes)
     backed_up = await read_all(berlin, "big")
     await installation.add_backup("big")

@@ -48,7 +48,7 @@ async def test_name_of_another_installations_backup_needs_force(installation: Si
 async def test_new_volume_inherits_the_backup_of_an_emptied_group_only_with_force(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     _ = await installation.add_backup()
-    await berlin.manage("volume add", name="own", size="1M")
+    await berlin.manage("volume add", name="own", size="1M", mode="local")
     await installation.add_backup("own")
     await berlin.manage("volume set", name="own", mode="active/active")
     for name in ("db", "log"):
@@ -56,7 +56,7 @@ async def test_new_volume_inherits_the_backup_of_an_emptied_group_only_with_forc
         await berlin.manage("volume remove", name=name, force=True)
     await berlin.manage("volume add", name="other", size="1M", mode="active/active")
     for line in (
-        "volume add shop 1M",
+        "volume add shop 1M --local",
         "volume add db 1M --active-active --group shop",
         "volume set other --group shop",
         "backup restore own latest --as shop",
@@ -196,7 +196,7 @@ async def test_restore_of_a_removed_volume_continues_its_backups_without_an_oper
     installation: SitesWithVault,
 ) -> None:
     berlin = installation.sites.berlin
-    await berlin.manage("volume add", name="own", size="1M")
+    await berlin.manage("volume add", name="own", size="1M", mode="local")
     await scribble(berlin, "own")
     await installation.add_backup("own")
     await berlin.manage("volume remove", name="own", force=True)

@@ -111,9 +111,9 @@ async def test_site_that_is_restored_from_a_backup_catches_up_with_all_commands(
 async def test_volume_changes_its_mode_and_group_with_its_data_hosts_and_lun(sites: ManagedSites) -> None:
     berlin = sites.berlin
     paris = sites.paris
-    await paris.manage("volume add", name="scratch", size="1MiB", lun=7)
+    await paris.manage("volume add", name="scratch", size="1MiB", lun=7, mode="local")
     await paris.stop()  # connected sites refuse to share a LUN
-    await berlin.manage("volume add", name="mail", size="1MiB", lun=7)
+    await berlin.manage("volume add", name="mail", size="1MiB", lun=7, mode="local")
     await paris.start()
     await sites.linked()
     await berlin.manage("host add", name=HOST, volumes=["mail"])
@@ -275,7 +275,7 @@ async def test_imported_disk_keeps_its_wwid_at_both_sites_and_after_a_restart(si
     image.write_bytes(DATA * 2048)
     await paris.manage("volume add", name="old", size="1MiB", file=str(image), wwid=wwid, **SHOP)
     with pytest.raises(UserError, match=f"--wwid {wwid} belongs to volume old"):
-        await berlin.manage("volume add", name="copy", size="1MiB", file=f"{image}.copy", wwid=wwid)
+        await berlin.manage("volume add", name="copy", size="1MiB", file=f"{image}.copy", wwid=wwid, mode="local")
     await berlin.stop()
     await berlin.start()
     assert [(await describe(site, "wwid"))["old"] for site in (berlin, paris)] == [(wwid,), (wwid,)]
@@ -288,8 +288,8 @@ async def test_namesake_at_the_peer_becomes_a_replica_only_if_it_fits_and_its_ho
     berlin = sites.berlin
     paris = sites.paris
     for name, block in (("mail", 512), ("logs", 4096)):
-        await berlin.manage("volume add", name=name, size="1MiB")
-        await paris.manage("volume add", name=name, size="1MiB", block=block)
+        await berlin.manage("volume add", name=name, size="1MiB", mode="local")
+        await paris.manage("volume add", name=name, size="1MiB", block=block, mode="local")
     await paris.manage("host add", name=HOST, volumes=["mail"])
     with pytest.raises(UserError, match="logs at paris has another block size"):
         await berlin.manage("volume set", name="logs", **SHOP)
@@ -374,7 +374,7 @@ async def test_file_of_a_former_p_vol_does_not_share_the_wwid_that_the_survivor_
         return "mail" not in await describe(berlin)
 
     await wait_until(is_removed, within=TIMEOUT_SECONDS)
-    old = await berlin.manage("volume add", name="old", size="1MiB", file=str(berlin.state / "mail.img"))
+    old = await berlin.manage("volume add", name="old", size="1MiB", file=str(berlin.state / "mail.img"), mode="local")
     assert (await describe(paris, "wwid"))["mail"] == (wwid,) != (old["wwid"],)
 
 
@@ -390,7 +390,7 @@ async def test_plans_include_the_space_for_the_copy_of_a_thin_volume(sites: Mana
         return [(each["site"], each["size_bytes"] >> 20) for each in plan["space"]]
 
     assert await list_needs("volume add", size="8MiB", file=str(image), **SHOP) == [("paris", 2)]
-    await berlin.manage("volume add", name="mail", size="8MiB", file=str(image))
+    await berlin.manage("volume add", name="mail", size="8MiB", file=str(image), mode="local")
     assert await list_needs("volume set", **SHOP) == [("paris", 2)]
     await berlin.manage("volume set", name="mail", **SHOP)
     (paris.state / "mail.img").unlink()
@@ -400,7 +400,7 @@ async def test_plans_include_the_space_for_the_copy_of_a_thin_volume(sites: Mana
 async def test_local_volume_is_replicated_only_without_live_registrants_and_with_force(sites: ManagedSites) -> None:
     berlin = sites.berlin
     paris = sites.paris
-    lun = (await paris.manage("volume add", name="mail", size="1MiB"))["lun"]
+    lun = (await paris.manage("volume add", name="mail", size="1MiB", mode="local"))["lun"]
     await paris.manage("host add", name=HOST, volumes=["mail"], chap=False)
     session = await IscsiSession.connect(*paris.address, paris.iqn, HOST)
     register = pr_out_cdb(PrOutAction.REGISTER_AND_IGNORE_EXISTING_KEY)
@@ -415,7 +415,7 @@ async def test_local_volume_is_replicated_only_without_live_registrants_and_with
 
 
 async def test_group_cannot_have_the_name_of_a_local_volume_at_the_peer(sites: ManagedSites) -> None:
-    await sites.paris.manage("volume add", name="mail", size="1MiB")
+    await sites.paris.manage("volume add", name="mail", size="1MiB", mode="local")
     with pytest.raises(UserError, match="mail is the name of a group, and of a volume outside that group at paris"):
         await sites.berlin.manage("volume add", name="spool", size="1MiB", mode="active/active", group="mail")
 

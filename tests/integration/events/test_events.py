@@ -131,7 +131,7 @@ async def test_join_logs_no_warning_although_the_new_site_starts_late(tmp_path: 
         await wait_until(has_waited, within=TIMEOUT_SECONDS, what="the end of the wait for the first contact")
         await paris.start()
         await sites.linked()
-        await berlin.manage("volume add", name="db", size="1MiB")
+        await berlin.manage("volume add", name="db", size="1MiB", mode="local")
 
         events = (await berlin.manage("events"))["events"]
         assert [each["text"] for each in events if each["level"] != "info"] == []

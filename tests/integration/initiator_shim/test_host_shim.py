@@ -123,7 +123,7 @@ async def test_write_that_bypasses_the_shim_does_not_inherit_the_ownership(lab: 
 
 async def test_host_reserves_an_exported_snapshot_through_its_shim(lab: QuorumSites) -> None:
     node1 = await lab.add_host("node1", "berlin")
-    await lab.run("volume add data 8M")
+    await lab.run("volume add data 8M --local")
     await lab.run("snapshot create data monday")
     await lab.run("snapshot export data monday --host node1")
     session = await node1.log_in()
@@ -195,7 +195,7 @@ async def test_discovery_through_the_shim_lists_no_path_around_it(lab: QuorumSit
 
 
 async def test_refused_shim_prints_one_line_with_the_fix(lab: QuorumSites) -> None:
-    await lab.run("volume add data 8M")
+    await lab.run("volume add data 8M --local")
     node1 = await lab.add_host("node1", "berlin", "--volume quorum data")
     await assert_shim_fails("mistyped or incomplete; run pairvol host add", node1.token[:-1])
     await assert_shim_fails("a join token, not a shim token", lab.sites.berlin.settings["token"])

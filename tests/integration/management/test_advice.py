@@ -69,12 +69,12 @@ async def test_short_name_selects_a_host_unless_it_is_ambiguous(berlin: ManagedS
 
 
 async def test_active_passive_volume_reports_the_end_of_its_copy(berlin: ManagedSite) -> None:
-    assert "in sync" not in await succeed(berlin, "volume add db 1M")
+    assert "in sync" not in await succeed(berlin, "volume add db 1M --local")
     assert (await succeed(berlin, "volume set db --active-passive")).endswith("in sync: both sites have all data\n")
 
 
 async def test_command_that_lacks_force_is_recorded_as_refused(berlin: ManagedSite) -> None:
-    await succeed(berlin, "volume add db 1M")
+    await succeed(berlin, "volume add db 1M --local")
     await succeed(berlin, "snapshot create db one")
     await refuse(berlin, "snapshot restore db one")
     assert ": refused: nothing was changed" in await succeed(berlin, "events db")

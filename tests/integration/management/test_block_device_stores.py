@@ -47,7 +47,7 @@ def write_last_bytes(device: Path, data: bytes) -> None:
 
 
 async def test_larger_second_device_gets_the_size_of_the_volume(sites: ManagedSites, make_device: MakeDevice) -> None:
-    await run(sites, "berlin", f"volume add db --file {make_device(16)}")
+    await run(sites, "berlin", f"volume add db --file {make_device(16)} --local")
     await run(sites, "paris", f"volume add db --file {make_device(20)} --active-active")
     assert await read_size(sites, "paris") == 16 * MIB
 
@@ -55,11 +55,11 @@ async def test_larger_second_device_gets_the_size_of_the_volume(sites: ManagedSi
 async def test_advice_for_a_smaller_second_device_works(sites: ManagedSites, make_device: MakeDevice) -> None:
     larger = make_device(20)
     second = f"volume add db --file {make_device(16)} --active-active"
-    await run(sites, "berlin", f"volume add db --file {larger}")
-    assert "remove it and add it with the size 16M" in await refuse(sites, "paris", second)
+    await run(sites, "berlin", f"volume add db --file {larger} --local")
+    assert "remove it and add it with the size 16MiB and --local" in await refuse(sites, "paris", second)
 
     await run(sites, "berlin", "volume remove db --force")
-    await run(sites, "berlin", f"volume add db 16M --file {larger}")
+    await run(sites, "berlin", f"volume add db 16M --file {larger} --local")
     await run(sites, "paris", second)
 
 
@@ -67,14 +67,14 @@ async def test_data_on_a_larger_second_device_is_not_cut_off(sites: ManagedSites
     larger = make_device(20)
     write_last_bytes(larger, b"backup of the partition table")
     second = f"volume add db --file {larger} --active-active"
-    await run(sites, "berlin", f"volume add db --file {make_device(16)}")
+    await run(sites, "berlin", f"volume add db --file {make_device(16)} --local")
     assert "would cut off the device's data; to keep it, remove that volume" in await refuse(
         sites, "paris", f"{second} --force"
     )
 
     await run(sites, "berlin", "volume remove db --force")
     replacement = make_device(24)
-    await run(sites, "berlin", f"volume add db 20M --file {replacement}")
+    await run(sites, "berlin", f"volume add db 20M --file {replacement} --local")
     await run(sites, "paris", second)
     assert replacement.read_bytes()[: 20 * MIB].endswith(b"backup of the partition table")
 
@@ -88,7 +88,7 @@ async def test_size_that_cuts_off_a_device_with_data_needs_a_confirmation(
         assert "only the first 16MiB of the 20MiB" in await refuse(
             sites, "berlin", f"volume add db 16M --file {device} {mode}"
         )
-    await run(sites, "berlin", f"volume add db 20M --file {device}")
+    await run(sites, "berlin", f"volume add db 20M --file {device} --local")
 
 
 async def test_advice_for_data_on_both_devices_works(sites: ManagedSites, make_device: MakeDevice) -> None:
@@ -96,7 +96,7 @@ async def test_advice_for_data_on_both_devices_works(sites: ManagedSites, make_d
     for device in devices:
         write_last_bytes(device, str(device).encode())
     second = f"volume add db --file {devices[1]} --active-active"
-    await run(sites, "berlin", f"volume add db --file {devices[0]}")
+    await run(sites, "berlin", f"volume add db --file {devices[0]} --local")
 
     (erase,) = re.findall(r"run (blkdiscard .*?);", await refuse(sites, "paris", second))
     subprocess.run(erase.split(), check=True)
@@ -111,8 +111,8 @@ async def test_two_local_volumes_of_unequal_size_get_advice_that_works(
     replicate = "volume set db --active-active"
     await run(sites, "berlin", f"volume add db --file {make_device(16)} --local")
     await run(sites, "paris", f"volume add db --file {larger} --local")
-    assert "remove it and add it with the size 16M" in await refuse(sites, "berlin", replicate)
-    assert "add it with the other size" in await refuse(sites, "berlin", "volume add db --active-active")
+    assert "remove it and add it with the size 16MiB and --local" in await refuse(sites, "berlin", replicate)
+    assert "add it with the other size and --local" in await refuse(sites, "berlin", "volume add db --active-active")
     assert "extend the device first" in await refuse(sites, "paris", replicate)
 
     await run(sites, "paris", "volume remove db --force")
@@ -123,12 +123,12 @@ async def test_two_local_volumes_of_unequal_size_get_advice_that_works(
 async def test_advice_for_4k_sectors_at_the_second_site_works(sites: ManagedSites, make_device: MakeDevice) -> None:
     first = make_device(16)
     second = f"volume add db --file {make_device(16, sector=4096)} --active-active"
-    await run(sites, "berlin", f"volume add db --file {first}")
+    await run(sites, "berlin", f"volume add db --file {first} --local")
     assert "with --block 4096 at each site" in await refuse(sites, "paris", second)
     assert "remove it there, and add it with --block 4096" in await refuse(sites, "paris", f"{second} --block 4096")
 
     await run(sites, "berlin", "volume remove db --force")
-    await run(sites, "berlin", f"volume add db --file {first} --block 4096")
+    await run(sites, "berlin", f"volume add db --file {first} --block 4096 --local")
     await run(sites, "paris", f"{second} --block 4096")
 
 
@@ -147,7 +147,7 @@ async def test_volume_moves_to_a_larger_device_and_not_to_a_smaller(
 async def test_new_volume_on_a_device_without_write_zeroes_is_fully_provisioned(
     sites: ManagedSites, make_device: MakeDevice
 ) -> None:
-    for arguments in ("db", "log --active-active"):
+    for arguments in ("db --local", "log --active-active"):
         printed = await run(sites, "berlin", f"volume add {arguments} --file {make_device(16, can_zero=False)}")
         assert "a thin pool gets none back" in printed
 

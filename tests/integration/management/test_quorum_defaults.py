@@ -1,9 +1,13 @@
 """The mode and the failover setting that ``volume add`` and ``volume set`` give a quorum disk and its group."""
 
 import json
+from functools import partial
 from pathlib import Path
 
+import pytest
+
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
+from storage_model.errors import UserError
 from target.testing.harness.processes import running
 from tests.support.management import local_cli
 
@@ -50,6 +54,22 @@ async def test_command_that_contradicts_the_group_names_the_fix(tmp_path: Path) 
         ):
             status, output, error = await local_cli(sites.berlin.state, "volume", *line.split())
             assert status == expected_status and text in output + error, f"{line}: {output}{error}"
+
+
+async def test_api_request_without_a_mode_follows_the_rule_of_the_command_line(tmp_path: Path) -> None:
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        add = partial(sites.berlin.manage, "volume add", size="1M")
+        with pytest.raises(UserError, match="volume db needs a mode"):
+            await add(name="db")
+
+        assert (await add(name="quorum", quorum=True, group="shop"))["mode"] == "active/passive"
+        assert not (await add(name="quorum", quorum=True, group="shop"))["is_changed"]
+        assert (await add(name="db", group="shop"))["mode"] == "active/passive"
+        assert (await add(name="app", fence="auto"))["mode"] == "active/passive"
+
+        # A repetition does not replicate a local volume.
+        await add(name="spare", quorum=True, mode="local")
+        assert not (await add(name="spare", quorum=True))["is_changed"]
 
 
 async def test_quorum_disk_at_a_single_site_is_refused_with_the_fix(tmp_path: Path) -> None:

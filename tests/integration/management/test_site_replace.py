@@ -119,7 +119,7 @@ async def test_empty_machine_takes_the_place_of_the_lost_site(sites: ManagedSite
     survivor = sites[kept]
     old = sites[lost]
     await old.manage("volume add", name="archive", size="1MiB", mode="active/passive")
-    await survivor.manage("volume add", name="scratch", size="1MiB")
+    await survivor.manage("volume add", name="scratch", size="1MiB", mode="local")
     session = await log_in(survivor, survivor)
     await reserve(session)
     before = await identify(old, survivor)

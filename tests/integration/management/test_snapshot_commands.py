@@ -153,7 +153,7 @@ async def test_restore_of_an_active_active_group_survives_a_kill_and_admits_no_w
 
 async def test_restore_prints_the_commands_for_hosts_only_if_the_wwids_change(sites: ManagedSites) -> None:
     berlin = sites.berlin
-    await berlin.manage("volume add", name="db", size="1MiB")
+    await berlin.manage("volume add", name="db", size="1MiB", mode="local")
     await berlin.manage("snapshot create", name="db", snapshot="one")
     kept = await berlin.cli("snapshot", "restore", "db", "one", "--force", "--keep-wwid")
     assert kept.status == 0 and "--script" not in kept.output

@@ -121,8 +121,8 @@ async def test_store_that_is_too_large_to_check_is_overwritten_only_by_force(
 ) -> None:
     size_bytes = MAX_SCAN_BYTES + (1 << 20)
     (tmp_path / "big.img").write_bytes(bytes(size_bytes))
-    await add(arrays.b, "big", str(size_bytes), file=str(tmp_path / "big.img"))
-    await add(arrays.a, "big", str(size_bytes))
+    await add(arrays.b, "big", str(size_bytes), file=str(tmp_path / "big.img"), mode="local")
+    await add(arrays.a, "big", str(size_bytes), mode="local")
     with pytest.raises(UserError, match=r"any data in .*big.img at .* is overwritten"):
         await add(arrays.a, "big", str(size_bytes), mode="active/passive")
     paired = await add(arrays.a, "big", str(size_bytes), mode="active/passive", force=True)
@@ -136,7 +136,7 @@ async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothin
     a = arrays.a
     b = arrays.b
     await add(a, "db", **SHOP)
-    local = await add(b, "old")
+    local = await add(b, "old", mode="local")
     assert local["lun"] == 1 and "old" not in await list_volumes(a)
     assert (await b.write(1, 9, DATA)).status == 0
     paired = await add(a, "old", **SHOP)
@@ -145,7 +145,7 @@ async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothin
     assert (await a.status(1)).role is PairRole.P_VOL and (await a.read(1, 9)).data_in == DATA
 
     for array, lun in ((a, 5), (b, 6)):
-        await add(array, "both", lun=lun)
+        await add(array, "both", lun=lun, mode="local")
         assert (await array.write(lun, 0, DATA)).status == 0
     stored = list_stored(a, b)
     volumes = await list_volumes(a), await list_volumes(b)

@@ -86,7 +86,7 @@ async def test_volume_grows_at_both_sites_and_bad_input_changes_nothing(arrays: 
     assert "tiebreak started" not in a.log + b.log and "-> suspended" not in a.log + b.log
 
     await b.kill()
-    await manage(a.state, "volume add", name="local", size="1M")
+    await manage(a.state, "volume add", name="local", size="1M", mode="local")
     assert (await grow(a, "local", "2M"))["size_bytes"] == 2 * MIB and len(a.file("db")) == 16 * MIB
 
 
@@ -183,7 +183,7 @@ async def test_thin_pairs_of_10_tib_are_grown_and_created_without_a_long_pause(a
         print(f"{what}: {time.monotonic() - started:.2f} s; longest write to db: {max(waits) * 1000:.0f} ms")
 
     await measure("grow db to 10 TiB", grow(a, "db", "10T"))
-    await manage(a.state, "volume add", name="big", size="4M", file=str(a.state / "big.vol"))
+    await manage(a.state, "volume add", name="big", size="4M", file=str(a.state / "big.vol"), mode="local")
     await grow(a, "big", "10T")
     await write(a, 1, 0xFFFFFFF0, DATA)
     await measure("create big with 10 TiB", manage(a.state, "volume set", name="big", mode="active/active"))

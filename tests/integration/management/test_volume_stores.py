@@ -44,9 +44,9 @@ async def test_each_kind_of_local_store_is_served_after_a_restart(arrays: HandWr
     image = tmp_path / "install.iso"
     image.write_bytes(DATA.ljust(MIB, b"x"))
     assert (await add(a, "cd", file=str(image), write_protected=True))["size"] == "1MiB"
-    added = await local_cli(a.state, "volume", "add", "thin", "1.5Mi", "--physical=4K", "--json")
+    added = await local_cli(a.state, "volume", "add", "thin", "1.5Mi", "--physical=4K", "--local", "--json")
     assert json.loads(added.output)["physical"] == 4096
-    await add(a, "thick", "2M", full=True)
+    await add(a, "thick", "2M", full=True, mode="local")
     await a.stop()
     await a.start()
 
@@ -90,8 +90,12 @@ async def test_file_is_replicated_without_a_size_under_the_longest_names(
     assert snapshot in str(await manage(a.state, "snapshot list"))
 
     refusals: list[tuple[str | None, JsonObject, str]] = [
-        (None, {}, "the size of volume new is missing; give it after the name"),
-        (None, {"file": str(tmp_path / "missing.img")}, "no such file; to create it, give the volume a size"),
+        (None, {"mode": "local"}, "the size of volume new is missing; give it after the name"),
+        (
+            None,
+            {"file": str(tmp_path / "missing.img"), "mode": "local"},
+            "no such file; to create it, give the volume a size",
+        ),
         ("/dev/sdb", {}, "to name the backing store, use --file /dev/sdb"),
         ("1M", {"file": str(image), "nbd": "nbd://host/a"}, "--file and --nbd are different backing stores"),
         ("1M", {"nbd": "nbd://host/a"}, "omit the size"),
@@ -111,7 +115,7 @@ async def test_file_is_replicated_without_a_size_under_the_longest_names(
 
 
 async def test_erase_leaves_a_file_alone_that_has_replaced_that_of_the_volume(arrays: HandWrittenSites) -> None:
-    await add(arrays.a, "old", "1M")
+    await add(arrays.a, "old", "1M", mode="local")
     (path := arrays.a.state / "old.img").unlink()
     path.write_bytes(DATA)
     with pytest.raises(UserError, match="is no longer the file of volume old"):
@@ -123,7 +127,7 @@ async def test_array_starts_if_its_only_volume_is_lost_and_can_remove_it(
     arrays: HandWrittenSites, tmp_path: Path
 ) -> None:
     (disk := tmp_path / "disk").mkdir()
-    await add(arrays.a, "only", "1M", file=str(disk / "only.img"))
+    await add(arrays.a, "only", "1M", file=str(disk / "only.img"), mode="local")
     await arrays.a.stop()
     shutil.rmtree(disk)
     await arrays.a.start()
@@ -131,7 +135,7 @@ async def test_array_starts_if_its_only_volume_is_lost_and_can_remove_it(
 
 
 async def test_array_starts_after_a_stop_during_the_addition_of_an_unusable_store(arrays: HandWrittenSites) -> None:
-    await add(arrays.a, "good", "1M")
+    await add(arrays.a, "good", "1M", mode="local")
     await arrays.a.stop()
     files = SiteFiles(arrays.a.state)
     never_served = VolumeRecord(VolumeSettings(1, MIB), Store(file="/nonexistent/new.img"), ldev=9)

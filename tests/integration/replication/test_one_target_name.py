@@ -202,7 +202,7 @@ async def test_disks_of_one_site_get_luns_that_the_other_does_not_use(tmp_path: 
     async with ManagedSites(tmp_path, has_witness=False) as sites:
         await sites.berlin.manage("host add", name=HOSTS["berlin"])
         for site in "berlin", "paris":
-            await sites[site].manage("volume add", name=f"at-{site}", size="1MiB")
+            await sites[site].manage("volume add", name=f"at-{site}", size="1MiB", mode="local")
             await sites[site].manage("snapshot create", name=f"at-{site}", snapshot="nightly")
 
         for site, lun in ("berlin", 2), ("paris", 3):

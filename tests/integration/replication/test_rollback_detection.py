@@ -78,7 +78,7 @@ async def test_s_vol_restored_from_a_backup_gets_a_full_resync(arrays: HandWritt
 @pytest.mark.slow
 async def test_rollback_invalidates_the_snapshots_of_an_unpaired_volume(arrays: HandWrittenSites) -> None:
     await arrays.create()
-    await manage(arrays.b.state, "volume add", name="scratch", size="1MiB")
+    await manage(arrays.b.state, "volume add", name="scratch", size="1MiB", mode="local")
     await manage(arrays.b.state, "snapshot create", name="scratch", snapshot="s")
     await roll_back(arrays, arrays.b)
     await wait_until(
@@ -91,7 +91,7 @@ async def test_rollback_invalidates_the_snapshots_of_an_unpaired_volume(arrays: 
 async def test_rollback_invalidates_the_snapshots_of_an_offline_volume(tmp_path: Path, name: str) -> None:
     async with HandWrittenSites(tmp_path, [PairSpec("data")]) as arrays:
         await arrays.create()
-        await manage(arrays.b.state, "volume add", name="scratch", size="1MiB")
+        await manage(arrays.b.state, "volume add", name="scratch", size="1MiB", mode="local")
         await manage(arrays.b.state, "snapshot create", name=name, snapshot="s")
         await roll_back(arrays, arrays.b, missing=name)
         assert f"volume {name} (LUN" in arrays.b.log

@@ -176,7 +176,7 @@ async def test_volume_add_serves_an_export_and_replicates_one(server: Server, tm
         a = arrays.a
         b = arrays.b
         await wait_until(lambda: "is up" in a.log and "is up" in b.log, what="the link")
-        assert (await manage(a.state, "volume add", name="local", nbd=server.uri))["size"] == "1MiB"
+        assert (await manage(a.state, "volume add", name="local", nbd=server.uri, mode="local"))["size"] == "1MiB"
         assert (await a.read(0, 0, 8)).data_in == X
         assert (await manage(a.state, "volume list"))["volumes"][0]["used_bytes"] is None
         await manage(a.state, "volume remove", name="local", force=True)

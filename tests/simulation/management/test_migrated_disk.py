@@ -53,16 +53,16 @@ async def read_names(world: World, site: str = "berlin") -> set[bytes]:
     return list_names(read_table(DeviceProfile, {key: data.hex() for key, data in replies.items()}, Origin(site)))
 
 
-def format_add(world: World, options: str, name: str = "old") -> str:
+def format_add(world: World, options: str, name: str = "old", mode: str = "--local") -> str:
     """Return the command that adds the file of ``name``, which this creates if necessary."""
     file = world.sites["berlin"].disk.root / f"{name}.raw"
     if not file.exists():
         file.write_bytes(b"d" * (1 << 20))
-    return f"volume add {name} {options} --lun {_LUN} --file {file}"
+    return f"volume add {name} {options} {mode} --lun {_LUN} --file {file}"
 
 
 async def identity_survives_restarts_and_restores_that_keep_the_wwid(profile: Path, world: World) -> None:
-    add = format_add(world, f"--identity {profile} --active-active")
+    add = format_add(world, f"--identity {profile}", mode="--active-active")
     assert json.loads(await world.must(f"{add} --json"))["physical"] == 4096
     assert "exists" in await world.must(add)
     await world.must(f"backup add old {await world.start_vault()} --every 52w")
@@ -118,8 +118,8 @@ async def wrong_identity_is_refused(profile: Path, world: World) -> None:
         (format_add(world, f"--identity {profile}", "twin"), f"{wwid} belongs to volume old"),
         (format_add(world, f"--identity {SHIPPED['lio']}", "new"), "capture --keep-identifiers"),
         (format_add(world, f"--identity {profile} --wwid {wwid}", "new"), "omit --wwid"),
-        (f"volume add new --identity {profile} --file {profile}.missing", "missing"),
-        (f"volume add new --identity {profile}", "--identity requires --file"),
+        (f"volume add new --local --identity {profile} --file {profile}.missing", "missing"),
+        (f"volume add new --local --identity {profile}", "--identity requires --file"),
     ):
         reply = await world.pairvol(line)
         assert reply.status == 2 and error in reply.error, reply
@@ -130,7 +130,7 @@ async def removed_file_cannot_return_with_a_wwid_that_is_in_use(profile: Path, w
     await world.must("volume remove old --force")
     await world.must(format_add(world, f"--wwid {added['wwid']}", "successor"))
 
-    reply = await world.pairvol(f"volume add old --file {world.sites['berlin'].disk.root / 'old.raw'}")
+    reply = await world.pairvol(f"volume add old --local --file {world.sites['berlin'].disk.root / 'old.raw'}")
     assert reply.status == 2 and "successor.raw" in reply.error, reply
 
 

@@ -117,7 +117,7 @@ async def wrong_tuning_is_refused(world: World) -> None:
         ("volume set new --copy-priority urgent", "'urgent' is not a priority"),
         ("volume set new --local --copy-priority low --force", "run two commands"),
         ("volume set solo --verify-every 1d", "--verify-every does not apply to local volumes"),
-        ("volume add other 1M --copy-rate 1M", "--copy-rate does not apply to local volumes"),
+        ("volume add other 1M --local --copy-rate 1M", "--copy-rate does not apply to local volumes"),
     ):
         reply = await world.pairvol(line)
         assert reply.status == 2 and error in reply.error, reply

@@ -253,7 +253,7 @@ async def test_unusable_pool_and_full_provisioning_are_refused(pools: PoolSites)
     conf = f"--ceph-conf {pools.ceph.conf}"
     assert "there is no pool other" in await pools.refuse(f"site set --store rbd:other {conf}")
     assert "rbd namespace create rbd/other" in await pools.refuse(f"site set --store rbd:rbd/other {conf}")
-    assert "reserves no space" in await pools.refuse("volume add db 16M --full")
+    assert "reserves no space" in await pools.refuse("volume add db 16M --full --local")
     assert pools.list_images("berlin") == {}
 
 

@@ -72,7 +72,7 @@ async def run_on_both(machines: QuorumCluster, commands: str) -> None:
 async def add_volume(machines: QuorumCluster, name: str) -> str:
     """Replicate the LV ``name`` from berlin to paris, and return the output at berlin."""
     berlin, paris = machines.nodes
-    printed = await berlin.run(f"pairvol volume add {name} --file /dev/vg0/{name} 2>&1")
+    printed = await berlin.run(f"pairvol volume add {name} --file /dev/vg0/{name} --local 2>&1")
     await paris.run(f"pairvol volume add {name} --file /dev/vg0/{name} --active-active --force")
     return printed
 

@@ -198,7 +198,7 @@ async def check_late_disks(reader: Reader, host: Host, device: Path) -> None:
         paris.run("mkdir -p /disk; mount --bind /disk /srv")
 
     attach_disks()
-    berlin.run("sudo pairvol volume add late 8M --file /dev/vg0/late", user=USER)
+    berlin.run("sudo pairvol volume add late 8M --file /dev/vg0/late --local", user=USER)
     paris.run("sudo pairvol volume add late 8M --file /srv/late.img --active-active", user=USER)
     paris.run("pairvol host add iqn.1993-08.org.debian:node1 --volume late")
     assert await host.run(host.paths[0], [f"write -f {_record(7)}"], RECOVERY_SECONDS, lun=1)
