@@ -20,6 +20,7 @@ from initiator_shim.initiator.session_errors import (
 from initiator_shim.initiator.task import Completed, Ended, Event, Failed, LoggedIn, ScsiOutcome
 from storage_model.errors import RemoteProtocolError, UserError
 from storage_model.options.address import ISCSI_PORT, Address, split_address
+from storage_model.process import tcp
 from storage_model.process.locations import short_socket_path
 from storage_model.standards.iscsi_codes import RESERVED_TAG
 from storage_model.standards.iscsi_stream import encode_pdu
@@ -113,7 +114,7 @@ class IscsiSession:
                     with short_socket_path(host) as alias:
                         await self._loop.create_unix_connection(lambda: _SessionProtocol(self), alias)
                 else:
-                    await self._loop.create_connection(lambda: _SessionProtocol(self), host, port)
+                    await tcp.connect(lambda: _SessionProtocol(self), host, port)
                 await self._logged_in
         except TimeoutError:
             self.close()

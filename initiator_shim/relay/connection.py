@@ -20,9 +20,9 @@ from initiator_shim.relay.splice import SplicePipe
 from storage_model.errors import RemoteProtocolError
 from storage_model.event_marks import STEP, EventMarks
 from storage_model.nexus import normalise_name, shorten_name
-from storage_model.options.address import Address, is_loopback
+from storage_model.options.address import Address
 from storage_model.process.input_throttle import InputThrottle, lift_throttle
-from storage_model.process.tcp import connect_loopback
+from storage_model.process.tcp import connect
 from storage_model.protocol.pair_cdb import SHARED_SHIM, name_shim
 from storage_model.standards.iscsi_codes import LoginStatus
 from storage_model.volume import Buffer
@@ -207,11 +207,7 @@ class RelayedConnection:
             return
         protocol = self._owner.reply_throttle.wrap(self._array_side)
         async with asyncio.timeout(timeout):
-            if is_loopback(address.host):
-                connected = await connect_loopback(address.host, address.port, source)
-                await self._loop.create_connection(lambda: protocol, sock=connected)
-            else:
-                await self._loop.create_connection(lambda: protocol, address.host, address.port)
+            await connect(lambda: protocol, address.host, address.port, source)
 
     def on_data(self, side: _Side, data: Buffer) -> None:
         """Pass the bytes received from ``side`` through the relay, and forward its output."""

@@ -1,4 +1,7 @@
-"""TCP listeners that tolerate a shortage of file descriptors or memory, and the tuning of loopback connections. [IO]
+"""TCP connections to a host name, and listeners that tolerate a shortage of file descriptors or memory. [IO]
+
+:func:`connect` tries all addresses of a name by the Happy Eyeballs algorithm (RFC 8305), so an address whose packets
+are dropped does not use up the caller's time limit.
 
 asyncio retries a failed accept every second, but it logs a traceback per attempt, makes ``backlog`` attempts at a time,
 and schedules a further retry for each of them. This module limits both the attempts and the log lines.
@@ -15,12 +18,19 @@ import socket
 from asyncio.trsock import TransportSocket
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from ipaddress import ip_address
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
+
+from aiohappyeyeballs import AddrInfoType, start_connection
 
 from storage_model.options.address import is_loopback
+from storage_model.process.host_name import get_family, get_host_name
 from storage_model.process.log_rate_limit import LogRateLimit
 
+_Protocol = TypeVar("_Protocol", bound=asyncio.BaseProtocol)
+
+_ATTEMPT_DELAY_SECONDS = 0.25
+"""The time after which the next address of a name is tried in parallel (RFC 8305 §5)."""
 ACCEPT_BATCH_SIZE = 1
 """The ``backlog`` argument for ``create_server``, which asyncio also uses as the number of accepts per wake-up."""
 _LISTEN_BACKLOG = 1024
@@ -123,18 +133,40 @@ def disable_loopback_pacing(server: asyncio.Server) -> None:
             disable_tcp_pacing(sock)
 
 
-async def connect_loopback(host: str, port: int, source: str | None = None) -> socket.socket:
-    """Connect to a literal loopback address with pacing disabled, from ``source`` if given. Raises OSError."""
-    family = socket.AF_INET6 if ip_address(host).version == 6 else socket.AF_INET
+async def connect(
+    new_protocol: Callable[[], _Protocol], host: str, port: int, loopback_source: str | None = None
+) -> tuple[asyncio.Transport, _Protocol]:
+    """Connect to the first address of ``host`` that accepts. The caller sets the time limit. Raises OSError.
+
+    A connection to a loopback address comes from ``loopback_source``, if that is given.
+    """
+    connected = await _connect_socket(host, port, loopback_source)
+    return await asyncio.get_running_loop().create_connection(new_protocol, sock=connected)
+
+
+async def _connect_socket(host: str, port: int, loopback_source: str | None) -> socket.socket:
     # Pass the protocol explicitly: asyncio sets TCP_NODELAY only if sock.proto is IPPROTO_TCP.
-    sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
-    try:
-        sock.setblocking(False)
-        disable_tcp_pacing(sock)
-        if source is not None:
-            sock.bind((source, 0))
-        await asyncio.get_running_loop().sock_connect(sock, (host, port))
-    except BaseException:
-        sock.close()
-        raise
+    candidates = [
+        (get_family(each), socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (each, port))
+        for each in await get_host_name(host).resolve()
+    ]
+
+    # asyncio's happy_eyeballs_delay neither takes known addresses, nor lets a socket be set up before it connects.
+    create_socket = partial(_create_socket, loopback_source)
+    return await start_connection(candidates, happy_eyeballs_delay=_ATTEMPT_DELAY_SECONDS, socket_factory=create_socket)
+
+
+def _create_socket(loopback_source: str | None, candidate: AddrInfoType) -> socket.socket:
+    family, kind, protocol, _, destination = candidate
+    sock = socket.socket(family, kind, protocol)
+    if not is_loopback(destination[0]):
+        return sock
+
+    disable_tcp_pacing(sock)
+    if loopback_source is not None:
+        try:
+            sock.bind((loopback_source, 0))
+        except OSError:
+            sock.close()
+            raise
     return sock

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from storage_model.errors import PairvolError
 from storage_model.options.address import Address
 from storage_model.options.token import certificate_fingerprint
+from storage_model.process.tcp import connect
 from target.network.tls import create_context
 
 CONNECT_TIMEOUT_SECONDS = 5.0
@@ -60,7 +61,7 @@ async def _connect(address: Address, preamble: bytes) -> socket.socket:
     at the end of the handshake.
     """
     async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
-        transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, *address)
+        transport, _ = await connect(asyncio.Protocol, *address)
     with closing(transport):
         transport.write(preamble)  # the empty send buffer takes it at once
         connected: socket.socket = transport.get_extra_info("socket").dup()

@@ -20,6 +20,7 @@ from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import FenceLevel
+from storage_model.process import host_name, tcp
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.backends import Backend, BackingStore
@@ -91,6 +92,11 @@ def _no_splice() -> NoReturn:
     raise OSError(errno.EMFILE, "simulated sockets do not support splice")
 
 
+async def _defer_connection(host: str, port: int, loopback_source: str | None) -> Address:
+    """Return the address in place of a socket, so that ``VirtualLoop.create_connection`` connects to it."""
+    return Address(host, port)
+
+
 def _without_merging(group: GroupCommit[Any], statements: Any) -> Any:
     """Return a job that commits only its own write, because the simulated thread delays or drops each job."""
     return partial(group._commit, statements)
@@ -109,6 +115,8 @@ def substituted(random: Random) -> Iterator[None]:
         (target.array.peer, "read_boot_id", _boot_id),
         (target.array.reload, "load_witness", lambda config, peer_host: _NEW_WITNESS.get()),
         (initiator_shim.portal, "SplicePipe", _no_splice),
+        (tcp, "_connect_socket", _defer_connection),
+        (host_name, "_is_literal", lambda host: True),  # the simulated network takes names as addresses
         (HealthMonitor, "start", lambda self: None),  # its thread would measure the real file system
         (VerifySchedule, "start", lambda self: None),  # it needs the health facts
         (EventHistory, "open", lambda self, state_dir, site: None),  # its files would be real
@@ -120,7 +128,9 @@ def substituted(random: Random) -> Iterator[None]:
     # Sets of these objects would be ordered by address, which differs between runs.
     parts += [(kind, "__hash__", lambda self: 0) for kind in (BlockRange, PortalConnection, WatchedIo)]
     parts += [limit for together in _LIMITS if random.random() < 0.5 for limit in together]
+    host_name.get_host_name.cache_clear()
     with ExitStack() as undo:
+        undo.callback(host_name.get_host_name.cache_clear)
         for owner, name, part in parts:
             undo.callback(setattr, owner, name, getattr(owner, name))
             setattr(owner, name, part)

@@ -221,12 +221,13 @@ class VirtualLoop(asyncio.BaseEventLoop):
         if self.handled > self.max_callbacks:
             raise Stuck(f"more than {self.max_callbacks} callbacks")
 
-    async def create_connection(  # type: ignore[override]
-        self, protocol_factory: Callable[[], asyncio.BaseProtocol], host: str, port: int, **options: Any
+    async def create_connection(
+        self, protocol_factory: Callable[[], asyncio.BaseProtocol], *address: Any, sock: Any = None, **options: Any
     ) -> Any:
-        if "sock" in options:
-            return await self._start_tls(protocol_factory(), options["sock"], options["ssl"])
-        return await self._connect(protocol_factory, host, port)
+        """Connect to ``address``, or to the address that stands for ``sock``, or start TLS on a simulated socket."""
+        if "ssl" in options:
+            return await self._start_tls(protocol_factory(), sock, options["ssl"])
+        return await self._connect(protocol_factory, *(sock or address))
 
     async def connect_accepted_socket(  # type: ignore[override]  # it takes a simulated socket
         self, protocol_factory: Callable[[], asyncio.BaseProtocol], sock: "ConnectedSocket"

@@ -65,7 +65,7 @@ IMPURE_THIRD_PARTY = ("pyscsi.pyiscsi", "pyscsi.pyscsi.scsi_device")
 STORAGE_MODEL_THIRD_PARTY = frozenset({"construct", "crc32c", "msgspec"})
 PROCESS_PACKAGE = "storage_model.process"
 """Process infrastructure shared by all programs, and the only package in storage_model that does I/O."""
-PROCESS_THIRD_PARTY = frozenset({"aiomqtt"})
+PROCESS_THIRD_PARTY = frozenset({"aiohappyeyeballs", "aiomqtt"})
 IMPURE_BUILTINS = frozenset({"open", "print", "input", "breakpoint", "exec", "eval", "__import__"})
 
 TOP_LEVEL = frozenset(
@@ -249,7 +249,7 @@ def conformance_tests_do_not_use_the_kit(source: SourceFile) -> Iterator[Violati
 def storage_model_is_self_contained(source: SourceFile) -> Iterator[Violation]:
     """Check that ``storage_model`` is pure and uses only the standard library, construct, crc32c and msgspec.
 
-    Its package ``process`` may do I/O, and its only third-party library is aiomqtt.
+    Its package ``process`` may do I/O, and its only third-party libraries are aiohappyeyeballs and aiomqtt.
     """
     if source.package != "storage_model":
         return

@@ -9,6 +9,7 @@ from urllib.parse import parse_qs, urlsplit
 
 from storage_model.errors import UserError, fix_for_listening
 from storage_model.options.address import Address, is_wildcard_address
+from storage_model.process.tcp import connect
 from target.management.setup.site_directory import check_is_local
 
 _NBD_PORT = 10809
@@ -51,11 +52,11 @@ async def probe_nbd_server(uri: str) -> None:
         parts = urlsplit(uri)
         async with asyncio.timeout(_CONNECT_TIMEOUT_SECONDS):
             if paths := parse_qs(parts.query).get("socket"):
-                _, writer = await asyncio.open_unix_connection(paths[0])
+                transport, _ = await asyncio.get_running_loop().create_unix_connection(asyncio.Protocol, paths[0])
             elif parts.scheme in ("nbd", "nbds"):
-                _, writer = await asyncio.open_connection(parts.hostname or "localhost", parts.port or _NBD_PORT)
+                transport, _ = await connect(asyncio.Protocol, parts.hostname or "localhost", parts.port or _NBD_PORT)
             else:
                 return  # asyncio has no vsock client
-        writer.close()
+        transport.close()
     except (OSError, ValueError):
         raise UserError(f"{uri}: cannot connect", fix="check the URI, and that the NBD server is running") from None

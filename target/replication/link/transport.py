@@ -28,7 +28,7 @@ from storage_model.pair.timeouts import (
     RECONNECT_GRACE_SECONDS,
 )
 from storage_model.process.input_throttle import InputThrottle
-from storage_model.process.tcp import disable_tcp_pacing
+from storage_model.process.tcp import connect
 from storage_model.protocol.hello_frames import (
     ACTIVE_ACTIVE_FEATURE,
     PROBE_FEATURE,
@@ -534,23 +534,8 @@ class LinkTransport:
     async def _connect(
         self, peer: tuple[str, int], *, is_probe: bool = False
     ) -> tuple[asyncio.Transport, LinkConnection]:
-        """Open a TCP connection to ``peer``, without TCP pacing if it is on loopback. Raises OSError."""
-        loop = asyncio.get_running_loop()
-        factory = partial(LinkConnection, self, peer, is_probe=is_probe)
-        if not is_loopback(peer[0]):
-            return await loop.create_connection(factory, *peer)
-
-        family = socket.AF_INET6 if ":" in peer[0] else socket.AF_INET
-        # Asyncio needs the explicit protocol to treat the socket as TCP.
-        sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
-        try:
-            sock.setblocking(False)
-            disable_tcp_pacing(sock)
-            await loop.sock_connect(sock, peer)
-            return await loop.create_connection(factory, sock=sock)
-        except BaseException:
-            sock.close()
-            raise
+        """Open a TCP connection to ``peer``. Raises OSError."""
+        return await connect(partial(LinkConnection, self, peer, is_probe=is_probe), *peer)
 
     def admit(self, connection: LinkConnection, address: str) -> None:
         """Register a new connection. If too many are in the handshake, evict the oldest from the busiest address."""

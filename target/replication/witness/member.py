@@ -9,9 +9,7 @@ import errno
 import os
 import socket
 import ssl
-import threading
 from collections.abc import Mapping, Sequence
-from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
@@ -28,6 +26,7 @@ from storage_model.pair.timeouts import (
     WITNESS_REQUEST_TIMEOUT_SECONDS,
     WITNESS_RESOLVE_TIMEOUT_SECONDS,
 )
+from storage_model.process.host_name import HostName, get_family
 from target.replication.witness.store import StoreUnreachable, WitnessEndpoint
 
 _NUMERIC = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
@@ -44,59 +43,35 @@ _MAX_TIMEOUTS_PER_TOKEN = 3
 
 
 class CachingResolver(AbstractResolver):
-    """Resolves the name of one endpoint, and keeps its last known addresses for as long as the array runs.
+    """The addresses of one endpoint, for aiohttp, which tries them as RFC 8305 describes.
 
-    A name server may be lost together with a site, which is when the witness is needed. Only the first connection
-    therefore waits for a lookup. Each later one uses the known addresses, and refreshes them in the background.
+    Only the first connection waits for a lookup. Each later one uses the known addresses at once, and refreshes them in
+    the background, so that a tiebreak never waits for a name server.
     """
 
-    def __init__(self) -> None:
-        self._addresses: list[ResolveResult] = []
-        self._lookup: asyncio.Task[None] | None = None
-        self._error = ""
+    def __init__(self, host: str) -> None:
+        self._name = HostName(host)
 
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_UNSPEC
     ) -> list[ResolveResult]:
         """Return the last known addresses of ``host``. Raises OSError if there are none."""
-        if self._lookup is None or self._lookup.done():
-            self._lookup = asyncio.create_task(self._look_up(host, port))
-        if not self._addresses:
-            await asyncio.wait([self._lookup], timeout=WITNESS_RESOLVE_TIMEOUT_SECONDS)
-        if not self._addresses:
-            late = f"no response within {WITNESS_RESOLVE_TIMEOUT_SECONDS:g} s"
-            raise OSError(f"cannot resolve the host name: {self._error if self._lookup.done() else late}")
-        return self._addresses
-
-    async def _look_up(self, host: str, port: int) -> None:
-        found: Future[list[ResolveResult]] = Future()
-        found.set_running_or_notify_cancel()
-        # A daemon thread, because a lookup cannot be interrupted and must not delay the array's exit.
-        threading.Thread(target=_get_addresses, args=(host, port, found), name="resolver", daemon=True).start()
         try:
-            self._addresses = await asyncio.wrap_future(found)
-        except (OSError, UnicodeError) as error:
-            self._error = getattr(error, "strerror", None) or str(error)
+            async with asyncio.timeout(WITNESS_RESOLVE_TIMEOUT_SECONDS):
+                addresses = self._name.poll() or await self._name.resolve()
+        except OSError as error:
+            reason = error.strerror or f"no response within {WITNESS_RESOLVE_TIMEOUT_SECONDS:g} s"
+            raise OSError(f"cannot resolve the host name: {reason}") from None
+
+        return [
+            ResolveResult(
+                hostname=host, host=each, port=port, family=get_family(each), proto=socket.IPPROTO_TCP, flags=_NUMERIC
+            )
+            for each in addresses
+        ]
 
     async def close(self) -> None:
-        """Abandon the lookup in flight."""
-        if self._lookup is not None:
-            self._lookup.cancel()
-            await asyncio.wait([self._lookup])
-
-
-def _get_addresses(host: str, port: int, result: Future[list[ResolveResult]]) -> None:
-    try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError) as error:
-        result.set_exception(error)
-        return
-    result.set_result(
-        [
-            ResolveResult(hostname=host, host=str(address[0]), port=port, family=family, proto=proto, flags=_NUMERIC)
-            for family, _, proto, _, address in found
-        ]
-    )
+        """Do nothing, because a lookup cannot be interrupted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +114,7 @@ class EtcdMember:
         self.error: str | None = None
         """The reason why the last request failed; "" if it succeeded, and None before the first request."""
         self._credentials = credentials
-        self._resolver = CachingResolver()
+        self._resolver = CachingResolver(endpoint.host)
         self._session: aiohttp.ClientSession | None = None
         self._lock = asyncio.Lock()
         self._token = ""
@@ -172,7 +147,6 @@ class EtcdMember:
 
     async def close(self) -> None:
         """Close the connection."""
-        await self._resolver.close()
         if self._session is not None:
             await self._session.close()
             self._session = None

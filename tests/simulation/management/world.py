@@ -22,7 +22,6 @@ from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import patch
 
-import initiator_shim.relay.connection
 import target.array.array
 import target.array.reload
 import target.health.monitor
@@ -43,7 +42,6 @@ from target.management.services.api import server as api_server
 from target.management.services.api.server import ApiServer
 from target.management.services.join_service import JoinService
 from target.network.listener import Client
-from target.replication.link import transport as link_transport
 from target.runtime.eager import EagerFuture
 from target.runtime.worker_threads import WorkerThreads
 from target.volumes import file_system, file_volume, store_access, volume_identity
@@ -230,8 +228,6 @@ class World(Environment):
             (HealthMonitor, "start", start_health),  # with real files, it can run
             (VerifySchedule, "start", VerifySchedule.start),
             (JoinService, "start", _do_nothing),  # it would peek at a real socket
-            (link_transport, "is_loopback", lambda host: False),  # it would tune a real socket
-            (initiator_shim.relay.connection, "is_loopback", lambda host: False),  # it would open a real socket
             (listener_probe, "_probe", lambda *arguments: None),  # it would bind a real socket
             (IscsiPortal, "start_unix_socket", _listen_on_iscsi_socket),
             (ApiServer, "listen_on_admin_socket", _listen_on_admin_socket),

@@ -1,9 +1,9 @@
-"""Loopback connections: how they are recognized, and that they use Reno to avoid TCP pacing."""
+"""TCP connections: to the addresses of a name, and on loopback, where they use Reno to avoid TCP pacing."""
 
 import asyncio
 import os
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, closing
 
 import pytest
@@ -11,8 +11,10 @@ import pytest
 from initiator_shim.control_session import ControlSession
 from initiator_shim.portal import ShimPortal
 from storage_model.options.address import Address, is_loopback
-from storage_model.process.tcp import close_server, connect_loopback, listen
+from storage_model.process import host_name
+from storage_model.process.tcp import close_server, connect, get_remote_host, listen
 from target.testing.harness.waiting import wait_until
+from tests.support.name_server import NAME, NameServer, serve_name
 from tests.support.relay_bench import HOST_NAME, TARGET, login_request, wire
 
 
@@ -35,6 +37,19 @@ def default_congestion_control() -> bytes:
 )  # fmt: skip
 def test_only_literal_loopback_addresses_count_as_loopback(host: str, expected: bool) -> None:
     assert is_loopback(host) is expected
+
+
+@pytest.fixture
+def name_server() -> Iterator[NameServer]:
+    with serve_name() as server:
+        yield server
+
+
+async def find_reached_address(host: str, port: int) -> str:
+    async with asyncio.timeout(10):
+        transport, _ = await connect(asyncio.Protocol, host, port)
+    with closing(transport):
+        return get_remote_host(transport)
 
 
 def no_control(target_name: str) -> ControlSession:
@@ -75,22 +90,23 @@ async def test_only_loopback_sockets_override_the_default_congestion_control(nam
         writer.close()
         await wait_until(lambda: not portal._connections, what="the end")
     assert host_side == (b"reno" if listen == "127.0.0.1" else default_congestion_control())
-    assert array_side == (b"reno" if name == "127.0.0.1" else default_congestion_control())
+    assert array_side == b"reno"
 
 
 async def test_congestion_control_is_set_before_connecting(monkeypatch: pytest.MonkeyPatch) -> None:
     """Afterwards would be too late, because BBR would already have enabled pacing."""
     loop = asyncio.get_running_loop()
     chosen: list[bytes] = []
-    connect = loop.sock_connect
+    sock_connect = loop.sock_connect
 
     async def watched(sock: socket.socket, address: tuple[str, int]) -> None:
         chosen.append(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0"))
-        await connect(sock, address)
+        await sock_connect(sock, address)
 
     monkeypatch.setattr(loop, "sock_connect", watched)
     with socket.create_server(("127.0.0.1", 0)) as listening:
-        (await connect_loopback("127.0.0.1", listening.getsockname()[1])).close()
+        transport, _ = await connect(asyncio.Protocol, *listening.getsockname())
+        transport.close()
     assert chosen == [b"reno"]
 
 
@@ -100,15 +116,53 @@ async def test_a_refused_connection_leaves_no_socket_behind() -> None:
         before = len(os.listdir("/proc/self/fd"))
         for _ in range(3):
             with pytest.raises(ConnectionRefusedError):
-                await connect_loopback(*taken.getsockname())
+                await connect(asyncio.Protocol, *taken.getsockname())
         assert len(os.listdir("/proc/self/fd")) == before
 
 
 @pytest.mark.system  # needs an IPv6 loopback address
 async def test_ipv6_loopback_connects() -> None:
-    listening = socket.create_server(("::1", 0), family=socket.AF_INET6)
-    with listening, await connect_loopback("::1", listening.getsockname()[1]) as sock:
-        assert sock.getpeername()[:2] == listening.getsockname()[:2]
+    with socket.create_server(("::1", 0), family=socket.AF_INET6) as listening:
+        assert await find_reached_address("::1", listening.getsockname()[1]) == "::1"
+
+
+async def test_second_address_is_reached_if_the_first_drops_packets(name_server: NameServer) -> None:
+    name_server.addresses = ["127.0.0.2", "127.0.0.3"]
+
+    # Linux drops a SYN while the listen queue is full.
+    with socket.create_server(("127.0.0.2", 0), backlog=0) as full, socket.create_connection(full.getsockname()):
+        port = full.getsockname()[1]
+        with socket.create_server(("127.0.0.3", port)):
+            assert await find_reached_address(NAME, port) == "127.0.0.3"
+
+
+async def test_name_whose_addresses_all_refuse_raises_connection_refused(name_server: NameServer) -> None:
+    name_server.addresses = ["127.0.0.2", "127.0.0.3"]
+    with pytest.raises(ConnectionRefusedError):
+        await find_reached_address(NAME, 1)
+
+
+async def test_connection_follows_a_name_and_needs_no_name_server_afterwards(
+    name_server: NameServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with socket.create_server(("0.0.0.0", 0)) as listening:
+        port = listening.getsockname()[1]
+        with pytest.raises(socket.gaierror):
+            await find_reached_address(NAME, port)
+
+        for address in ("127.0.0.2", "127.0.0.3"):
+            name_server.addresses = [address]
+            assert await find_reached_address(NAME, port) == address
+
+        name_server.addresses = []
+        assert await find_reached_address(NAME, port) == "127.0.0.3"
+
+        monkeypatch.setattr(host_name, "REFRESH_TIMEOUT_SECONDS", 0.01)
+        name_server.is_responding.clear()
+        lookups = name_server.lookups
+        for _ in range(3):
+            assert await find_reached_address(NAME, port) == "127.0.0.3"
+        assert name_server.lookups <= lookups + 1
 
 
 async def test_connection_that_is_accepted_just_before_the_close_reaches_its_protocol() -> None:
