@@ -19,7 +19,7 @@ from storage_model.options.address import Address
 from storage_model.process.connection_limits import EvictingPool
 from storage_model.process.input_throttle import InputThrottle, lift_throttle
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimitedLog
-from storage_model.process.tcp import HTTP_CONNECTION_LIMITS, close_server, listen
+from storage_model.process.tcp import HTTP_CONNECTION_LIMITS, close_server
 from target.network.dialer import describe_network_error
 from target.network.listening_sockets import ListeningSocket, ListeningSockets, Purpose
 from target.runtime.background_tasks import RunningTasks
@@ -96,11 +96,16 @@ class Listener:
         self._throttle = InputThrottle()
         self._failures = RateLimitedLog(log, *PRE_LOGIN_LOG_BURSTS)
 
-    async def listen(self, address: Address) -> Address:
+    async def listen(self, purpose: Purpose, address: Address) -> Address:
         """Listen at ``address`` instead of the previous one, and return it with its bound port. Raises OSError."""
         self.stop_listening()
-        self._server = await listen(lambda: _Detach(self._accept_if_listening), *address)
-        return Address(address.host, self._server.sockets[0].getsockname()[1])
+        server = self._server = ListeningSocket(purpose, address, lambda: _Detach(self._accept_if_listening))
+        await server.accept()
+        if (error := await server.try_bind()) is not None:
+            raise error
+
+        server.follow()
+        return Address(address.host, server.bound[0].port)
 
     async def follow(self, sockets: ListeningSockets, purpose: Purpose, address: Address | None) -> None:
         """Listen only at ``address``, if any, with one of an array's ``sockets``. Raises UserError."""

@@ -4,6 +4,10 @@ An adapter can fail, a name server can start late, and a machine can boot with a
 nevertheless: hosts may have other paths, and the command that sets a new address needs a running array. A socket that
 cannot be bound is therefore retried, and health reports it meanwhile. Only a reload refuses an address, and only one
 that it would add.
+
+A socket that is configured by name follows the name to its new addresses. It adds them before it gives up any, and
+keeps an old address for as long as the machine has it, because hosts log in at IP addresses. A wrong or missing reply
+of the name server thus never closes a socket that works.
 """
 
 import asyncio
@@ -12,17 +16,20 @@ import logging
 import os
 import socket
 from asyncio.trsock import TransportSocket
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import closing, contextmanager
 from enum import StrEnum
 
 from storage_model.errors import UserError, fix_for_listening
-from storage_model.options.address import Address
+from storage_model.options.address import Address, is_loopback
+from storage_model.process.host_name import get_host_name
 from storage_model.process.tcp import bind, close_server, start_accepting
 
 log = logging.getLogger("pairvol.network")
 
 RETRY_SECONDS = 1.0
+FOLLOW_SECONDS = 10.0
+"""The interval at which the name of a socket that works is resolved again."""
 
 
 class Purpose(StrEnum):
@@ -33,73 +40,105 @@ class Purpose(StrEnum):
     API = "API address"
     WEB = "web UI address"
     VAULT = "vault address"
+    WITNESS = "witness address"
 
 
 class ListeningSocket:
-    """The server for one configured address, which may be a name with several IP addresses."""
+    """The servers for one configured address, which may be a name with several IP addresses."""
 
     def __init__(self, purpose: Purpose, address: Address, new_protocol: Callable[[], asyncio.BaseProtocol]) -> None:
         self.purpose = purpose
         self.address = address
         self.is_closed = False
+        self._name = get_host_name(address.host)
         self._new_protocol = new_protocol
-        self._server: asyncio.Server | None = None
+        self._servers: dict[str, asyncio.Server] = {}  # by IP address
         self._error: OSError | None = None
         self._should_accept = False
-        self._retries: asyncio.Task[None] | None = None
+        self._follower: asyncio.Task[None] | None = None
 
     @property
     def bound(self) -> list[Address]:
         """The IP addresses and ports that are bound at present."""
-        return [] if self._server is None else [Address(*each.getsockname()[:2]) for each in self._server.sockets]
+        return [Address(*each.getsockname()[:2]) for server in self._servers.values() for each in server.sockets]
 
     def find_error(self) -> OSError | None:
         """Return the reason why clients cannot connect, or None."""
-        if self._server is not None and all(map(_has_lost_address, self._server.sockets)):
-            return OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
-        return self._error
+        if not all(map(_has_lost_address, self._servers.values())):
+            return None
+        return self._error or OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
 
     async def try_bind(self) -> OSError | None:
-        """Bind the address, or return the error."""
+        """Bind the present addresses of the name, or return the error. After an error, the earlier ones stay bound."""
+        earlier = set(self._servers)
         try:
-            self._server = await bind(self._new_protocol, *self.address)
-            self._error = None
-            if self._should_accept:
-                await start_accepting(self._server)
+            hosts = await self._name.resolve()
+            await self._bind_missing(hosts)
         except OSError as error:
-            self._close_server()
+            self._close_servers(self._servers.keys() - earlier)
             self._error = error
-        return self._error
+            return error
 
-    def keep_trying(self, on_bound: Callable[[], None]) -> None:
-        """Retry in the background, and call ``on_bound`` after the success."""
+        self._error = None
+        former = self._servers.keys() - hosts
+        self._close_servers([each for each in former if is_loopback(each) or _has_lost_address(self._servers[each])])
+        return None
 
-        async def retry() -> None:
-            while self._server is None:
-                await asyncio.sleep(RETRY_SECONDS)
+    async def _bind_missing(self, hosts: Sequence[str]) -> None:
+        """Bind each of ``hosts`` that this machine has. Raises OSError if that leaves none for the clients."""
+        for host in hosts:
+            if host in self._servers:
+                continue
+            try:
+                server = self._servers[host] = await bind(self._new_protocol, host, self.address.port)
+            except OSError as error:
+                if not _is_missing_address(error):
+                    raise
+                continue
+            if self._should_accept:
+                await start_accepting(server)
+
+        # Loopback does not replace another address. A machine without a network may resolve its own name to loopback.
+        usable = [each for each in hosts if each in self._servers and not _has_lost_address(self._servers[each])]
+        is_for_network = not all(map(is_loopback, (*hosts, *self._servers)))
+        if not usable or (is_for_network and all(map(is_loopback, usable))):
+            raise OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
+
+    def follow(self, on_bound: Callable[[], None] = lambda: None) -> None:
+        """Retry an unavailable address and follow a name, in the background. Call ``on_bound`` after each change."""
+
+        async def keep_bound() -> None:
+            while not (self._name.is_literal and self._servers):
+                await asyncio.sleep(RETRY_SECONDS if self.find_error() else FOLLOW_SECONDS)
+                earlier = list(self._servers)
                 await self.try_bind()
-            log.info("%s %s: unavailable -> listening", self.purpose, self.address)
-            on_bound()
 
-        self._retries = asyncio.create_task(retry())
+                if list(self._servers) != earlier:
+                    old = ", ".join(earlier) or "unavailable"
+                    new = "listening" if self._name.is_literal else f"listening at {', '.join(self._servers)}"
+                    log.info("%s %s: %s -> %s", self.purpose, self.address, old, new)
+                    on_bound()
+
+        if not (self._name.is_literal and self._servers):
+            self._follower = asyncio.create_task(keep_bound())
 
     async def accept(self) -> None:
         """Accept connections from now on, or once the address is bound."""
         self._should_accept = True
-        if self._server is not None:
-            await start_accepting(self._server)
+        for host in list(self._servers):
+            if host in self._servers:  # it may have been closed meanwhile
+                await start_accepting(self._servers[host])
 
     def close(self) -> None:
         """Stop listening or retrying. Established connections stay open."""
         self.is_closed = True
-        if self._retries is not None:
-            self._retries.cancel()
-        self._close_server()
+        if self._follower is not None:
+            self._follower.cancel()
+        self._close_servers(list(self._servers))
 
-    def _close_server(self) -> None:
-        if self._server is not None:
-            close_server(self._server)
-        self._server = None
+    def _close_servers(self, hosts: Collection[str]) -> None:
+        for host in hosts:
+            close_server(self._servers.pop(host))
 
 
 class ListeningSockets:
@@ -144,13 +183,13 @@ class ListeningSockets:
         should_accept: bool = True,
         on_bound_late: Callable[[], None] = lambda: None,
     ) -> ListeningSocket:
-        """Return a socket that is bound, or that is retried in the background and then calls ``on_bound_late``.
+        """Return a socket that is bound, or that is retried in the background. Later binds call ``on_bound_late``.
 
         An unavailable address raises UserError instead if a reload is adding it, or if these sockets cannot wait.
         Without ``should_accept``, the socket accepts no connection until the caller calls its ``accept``.
         """
 
-        def on_retry_succeeded() -> None:
+        def on_bound() -> None:
             self._note_bound(purpose)
             on_bound_late()
 
@@ -172,8 +211,8 @@ class ListeningSockets:
             if is_added_by_reload or not self._can_wait:
                 raise UserError(problem, fix=fix_for_listening(error))
             log.error("%s; retrying, see pairvol health", problem)
-            opened.keep_trying(on_retry_succeeded)
 
+        opened.follow(on_bound)
         self._sockets = [*self, opened]  # iteration omits the closed sockets
         return opened
 
@@ -186,12 +225,12 @@ async def probe_addresses(addresses: Sequence[Address]) -> bool:
     """Return False if each of ``addresses`` is unavailable. Raises UserError if other processes listen on all."""
     errors = set()
     for address in addresses:
-        try:
-            (await bind(asyncio.Protocol, *address)).close()
-        except OSError as error:
-            errors.add(error.errno)
-        else:
+        probe = ListeningSocket(Purpose.PORTAL, address, asyncio.Protocol)
+        with closing(probe):
+            error = await probe.try_bind()
+        if error is None:
             return True
+        errors.add(error.errno)
 
     if errors == {errno.EADDRINUSE}:
         raise UserError(
@@ -203,13 +242,20 @@ async def probe_addresses(addresses: Sequence[Address]) -> bool:
 
 def describe_listen_error(error: OSError) -> str:
     """Return the cause without the address, which asyncio's message repeats."""
-    if error.errno is None or error.errno == errno.EADDRNOTAVAIL:  # newer versions of asyncio drop that errno
+    if _is_missing_address(error):
         return "not an address of this machine"
-    return str(error.strerror) if isinstance(error, socket.gaierror) else os.strerror(error.errno)
+    return str(error.strerror) if isinstance(error, socket.gaierror) else os.strerror(error.errno or 0)
 
 
-def _has_lost_address(bound: object) -> bool:
+def _is_missing_address(error: OSError) -> bool:
+    return error.errno in (None, errno.EADDRNOTAVAIL)  # newer versions of asyncio drop that errno
+
+
+def _has_lost_address(server: asyncio.Server) -> bool:
     """Return True if the address was removed from the machine. The socket stays bound, and works if that returns."""
+    if not server.sockets:  # the kernel lacks the address family
+        return True
+    bound: object = server.sockets[0]
     if not isinstance(bound, TransportSocket):
         return False
 

@@ -23,6 +23,7 @@ from storage_model.options.address import Address
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
 from target.network.http import HttpError, HttpServerStream
 from target.network.listener import Client, Listener
+from target.network.listening_sockets import Purpose
 from target.replication.witness.key_file import KeyDatabase
 from target.replication.witness.transactions import Code, Document, RequestError, execute
 
@@ -89,7 +90,7 @@ class WitnessServer:
         """Load the keys and listen. Raises UserError."""
         self._file = await asyncio.to_thread(KeyDatabase, self._directory)
         try:
-            self.address = await self._listener.listen(self.address)
+            self.address = await self._listener.listen(Purpose.WITNESS, self.address)
         except OSError as error:
             await asyncio.to_thread(self._file.close)
             reason = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror

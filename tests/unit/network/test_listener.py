@@ -16,6 +16,7 @@ from target.network import dialer, listener
 from target.network.certificates import generate_service_certificate
 from target.network.dialer import Dialed, WrongServer, dial
 from target.network.listener import Client, Listener
+from target.network.listening_sockets import Purpose
 from target.network.tls import create_context
 from target.testing.harness.waiting import wait_until
 
@@ -87,7 +88,7 @@ async def service(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[EchoService]
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
     service = EchoService()
     descriptors = count_descriptors()
-    service.address = await service.listener.listen(service.address)
+    service.address = await service.listener.listen(Purpose.WITNESS, service.address)
     yield service
     await service.listener.stop()
     for writer in service.writers:
