@@ -1,6 +1,7 @@
 """Parsing, formatting and classification of ``host:port`` addresses."""
 
 import re
+from collections.abc import Sequence
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import NamedTuple
@@ -94,6 +95,21 @@ def is_loopback(host: str) -> bool:
         return ip_address(host).is_loopback
     except ValueError:  # a host name
         return False
+
+
+def describe_loopback_name(host: str, addresses: Sequence[str]) -> str:
+    """Return the problem if the name ``host`` has only loopback ``addresses``, and is not meant to. Otherwise "".
+
+    Debian's installer and cloud-init give a machine's own name the address 127.0.1.1.
+    """
+    last_label = host.lower().removesuffix(".").rpartition(".")[2]
+    is_intended = is_loopback(host) or last_label == "localhost"  # RFC 6761 §6.3
+    if is_intended or not addresses or not all(map(is_loopback, addresses)):
+        return ""
+    return (
+        f"this machine resolves {host} only to the loopback address {addresses[0]}, which other machines cannot reach;"
+        " correct /etc/hosts"
+    )
 
 
 def peer_address(host: str) -> IPv4Address | IPv6Address | None:

@@ -3,12 +3,14 @@
 import errno
 from collections.abc import Iterator
 
-from storage_model.options.address import Address
+from storage_model.options.address import Address, describe_loopback_name
+from storage_model.process.host_name import get_host_name
 from storage_model.shell import format_command
 from target.api.site_facts import UnavailableAddress
 from target.configuration.config import ArrayConfig
 from target.configuration.site_record import Setup
 from target.network.listening_sockets import ListeningSockets, Purpose, describe_listen_error
+from target.runtime.machine_identity import is_this_machine
 
 _PLACEHOLDER = "ADDRESS"
 _IF_CHANGED = "If the address has changed"
@@ -28,6 +30,25 @@ def list_unavailable_addresses(sockets: ListeningSockets, config: ArrayConfig) -
             choices = ()
         blocks_logins = each.purpose is Purpose.PORTAL and failed_portals == portals
         yield UnavailableAddress(f"{each.purpose} {each.address}", problem, choices, blocks_logins)
+
+    if config.setup is not None:
+        yield from _list_loopback_names(sockets, config.setup)
+
+
+def _list_loopback_names(sockets: ListeningSockets, setup: Setup) -> Iterator[UnavailableAddress]:
+    """Yield each socket at which the site's own name leads only to loopback, although the peer is another machine."""
+    for each in sockets:
+        if setup.peer is None or each.address.host != setup.local_link_address.host:
+            continue
+        problem = describe_loopback_name(each.address.host, [bound.host for bound in each.bound])
+        if problem and _is_another_machine(setup.peer.address.host):
+            yield UnavailableAddress(f"{each.purpose} {each.address}", problem)
+
+
+def _is_another_machine(host: str) -> bool:
+    """Return True if ``host`` is known to have addresses, and none is of this machine. Waits for no name server."""
+    addresses = get_host_name(host).poll()
+    return bool(addresses) and not any(map(is_this_machine, addresses))
 
 
 def _suggest_changes(

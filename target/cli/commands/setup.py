@@ -4,12 +4,16 @@ import argparse
 import asyncio
 import json
 import os
+import socket
+import sys
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
-from storage_model.options.address import ISCSI_PORT
+from storage_model.options.address import ISCSI_PORT, describe_loopback_name
 from storage_model.process.locations import default_state_dir
 from storage_model.shell import format_command
 from target.api.commands.configuration import POOL_PREFIX
@@ -18,6 +22,9 @@ from target.cli.systemd import ARRAY_SERVICE
 from target.command_line.command import LocalCommand
 from target.command_line.confirmation import add_confirmations
 from target.management.setup.options import DEFAULT_RETENTION, LINK_PORT, VAULT_PORT
+
+if TYPE_CHECKING:
+    from target.configuration.site_record import Setup
 
 _EPILOG = """\
 example:
@@ -188,15 +195,29 @@ def _run_with_grants(args: argparse.Namespace, *, is_service: bool) -> JsonObjec
         return run(args)
 
 
+def _load_setup(state_dir: Path) -> "Setup":
+    from target.state.site_files import SiteFiles  # slow to import
+
+    setup = SiteFiles(state_dir).load_record().setup
+    assert setup is not None
+    return setup
+
+
 def _check_ports_are_free() -> None:
     """Raise UserError if another program, such as another iSCSI target, has a port. The service would wait for it."""
     from target.network.listening_sockets import probe_addresses  # slow to import
-    from target.state.site_files import SiteFiles
 
-    setup = SiteFiles(ARRAY_SERVICE.state_dir).load_record().setup
-    assert setup is not None
+    setup = _load_setup(ARRAY_SERVICE.state_dir)
     for address in (*map(setup.localize, setup.portals), setup.local_link_address):
         asyncio.run(probe_addresses([address]))
+
+
+def warn_if_loopback_name(host: str) -> None:
+    """Warn if only this machine can reach a listener at ``host``. That is no error, because a lab may need no other."""
+    with suppress(OSError, UnicodeError):  # the listener reports that
+        addresses = [str(address[0]) for *_, address in socket.getaddrinfo(host, 0)]
+        if problem := describe_loopback_name(host, addresses):
+            print(f"pairvol: warning: {problem}, unless everything runs on this machine", file=sys.stderr)
 
 
 def run_setup(args: argparse.Namespace) -> int:
@@ -207,6 +228,8 @@ def run_setup(args: argparse.Namespace) -> int:
         ARRAY_SERVICE.create_user()
 
     result = _run_with_grants(args, is_service=is_service)
+    if "site" in result:
+        warn_if_loopback_name(_load_setup(Path(result["state_dir"])).local_link_address.host)
 
     if is_service:
         if not result["is_running"]:

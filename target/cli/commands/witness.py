@@ -17,7 +17,7 @@ from target.api.commands.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResu
 from target.api.plan import Loss, LossKind, Plan
 from target.api.prompt import confirm_plan
 from target.catalog.witness import WitnessSettings
-from target.cli.commands.setup import parse_port
+from target.cli.commands.setup import parse_port, warn_if_loopback_name
 from target.cli.systemd import WITNESS_SERVICE
 from target.command_line.client import array_command
 from target.command_line.command import LocalCommand
@@ -68,6 +68,7 @@ def _serve(args: argparse.Namespace) -> int:
         WITNESS_SERVICE.check(path)
     directory = WitnessDirectory(path)
     token = directory.prepare(args.address, args.port, args.listen)
+    warn_if_loopback_name(directory.read_listen_host())
 
     if args.systemd:
         WITNESS_SERVICE.start()

@@ -91,6 +91,9 @@ class WitnessDirectory:
     def read_token(self) -> WitnessToken:
         return self._require().token
 
+    def read_listen_host(self) -> str:
+        return self._require().settings.listen
+
     def rotate(self) -> WitnessToken:
         """Replace the secret, the key and the certificate, and return the new token."""
         old = self._require().settings

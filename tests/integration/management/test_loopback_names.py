@@ -1,0 +1,63 @@
+"""A name that leads only to loopback causes a warning, and a finding only if another machine needs it."""
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from scripts.harness.managed_sites import ManagedSite
+from storage_model.options.address import Address
+from target.cli.main import main
+from target.cli.systemd import WITNESS_SERVICE
+from target.configuration.site_record import PeerRecord
+from target.health.unavailable_addresses import list_unavailable_addresses
+from target.network.listening_sockets import ListeningSockets, Purpose
+from target.state.site_files import SiteFiles
+from tests.support.name_server import NAME, serve_name
+
+PROBLEM = f"resolves {NAME} only to the loopback address 127.0.1.1"
+
+
+@pytest.fixture(autouse=True)
+def name_on_loopback() -> Iterator[None]:
+    with serve_name() as server:
+        server.addresses = ["127.0.1.1"]
+        yield
+
+
+@pytest.mark.parametrize("command", ["init berlin", "witness serve --systemd"])
+@pytest.mark.parametrize("options", [NAME, "localhost", "127.0.1.1", f"{NAME} --listen 0.0.0.0"])
+def test_setup_warns_only_about_a_listener_that_is_on_loopback_by_accident(
+    command: str, options: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(type(WITNESS_SERVICE), "check", Mock())
+    monkeypatch.setattr(type(WITNESS_SERVICE), "start", Mock())
+    monkeypatch.setattr("target.cli.commands.witness.configure_logging", Mock())
+
+    assert main([*command.split(), f"--state-dir={tmp_path / 'state'}", "--address", *options.split()]) == 0
+
+    error = capsys.readouterr().err
+    assert PROBLEM in error if options == NAME else not error
+
+
+@pytest.mark.parametrize(
+    ("own", "peer", "is_reported"),
+    [(NAME, "198.51.100.2", True), (NAME, "127.0.0.2", False), ("localhost", "198.51.100.2", False)],
+)
+async def test_health_reports_the_name_only_if_the_peer_is_another_machine(
+    own: str, peer: str, is_reported: bool, tmp_path: Path
+) -> None:
+    site = ManagedSite(tmp_path, "berlin", host=own)
+    site.init()
+    setup = SiteFiles(site.state).load_record().setup
+    assert setup is not None
+    config = Mock(setup=replace(setup, peer=PeerRecord("paris", Address(peer, 3262), ())))
+
+    sockets = ListeningSockets()
+    with closing(await sockets.open(Purpose.PORTAL, setup.portals[0], asyncio.Protocol)):
+        found = [PROBLEM in each.problem for each in list_unavailable_addresses(sockets, config)]
+    assert found == ([True] if is_reported else [])
