@@ -179,13 +179,37 @@ check_host() {
     tr -d ' \t' <"$file" | grep -qixF "InitiatorName=$initiator" ||
         fail "this script is for $initiator, but $file has another name"
     each_section check_multipathd
+    check_starts_at_boot open-iscsi iscsi-starter iscsi # the names on Debian, on Red Hat's newer systems, and elsewhere
     [ -z "$shim_token" ] || check_shim_is_free
 }
 
 check_multipathd() {
+    # Without that file, Red Hat's unit starts nothing, and reports success.
+    if [ ! -e "$MULTIPATH_CONF" ] && systemctl cat multipathd 2>/dev/null | grep -qx "Condition.*=$MULTIPATH_CONF"; then
+        fail "multipathd starts only if $MULTIPATH_CONF exists; run mpathconf --enable --with_multipathd y"
+    fi
     multipathd show daemon 2>/dev/null | grep -q '^pid' ||
         fail "multipathd does not run; install it, and run systemctl enable --now multipathd"
+    check_starts_at_boot multipathd
 }
+
+# check_starts_at_boot UNIT...
+# Fail if systemd has a service under one of these names, and will not start it at the next boot.
+check_starts_at_boot() {
+    local unit fix=
+    for unit; do
+        case $(query_unit_state "$unit") in
+            enabled) return 0 ;;
+            disabled | enabled-runtime) fix=${fix:-"systemctl enable $unit"} ;;
+            masked) fix=${fix:-"systemctl unmask $unit && systemctl enable $unit"} ;;
+        esac
+    done
+
+    [ -z "$fix" ] || fail "the disks would not return after a reboot, because a service is not enabled; run $fix"
+    warn "cannot tell whether $1 starts at boot; make sure that it does, or the disks will not return after a reboot"
+}
+
+query_unit_state() { [ ! -d /run/systemd/system ] || systemctl is-enabled "$1.service" 2>/dev/null; }
 
 check_shim_is_free() {
     local target

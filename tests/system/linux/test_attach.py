@@ -157,6 +157,22 @@ async def test_script_applies_each_change_and_survives_a_reboot(sites: ClusterSi
         await node.run("sed 's/^chap_secret=/&x/' /root/last.sh | sh")
 
 
+async def test_disk_reported_as_ready_returns_after_a_reboot(sites: ClusterSites, node: Node, wwid: str) -> None:
+    """the script on a host whose settings would lose the disk at the next boot"""
+    for unit in ("open-iscsi", "multipathd"):
+        await node.run(f"SYSTEMCTL_SKIP_SYSV=1 systemctl disable {unit}")
+        with pytest.raises(StepFailed, match=f"failed to check the host: .* run systemctl enable {unit}"):
+            await set_up(sites, node, "--volume", "db")
+        await node.run(f"SYSTEMCTL_SKIP_SYSV=1 systemctl enable {unit}")
+
+    printed = await set_up(sites, node)
+    assert "/dev/pairvol/db is ready" in printed
+
+    await reboot(node)
+    await until_two_paths(node, wwid)
+    assert await list_portals(node) == PORTALS
+
+
 async def test_read_ahead_reaches_lvm_and_survives_a_reload_and_a_reboot(sites: ClusterSites, node: Node) -> None:
     """the read-ahead of a volume that gets confirmed reads, and the page's rule for another value"""
 

@@ -126,3 +126,32 @@ def test_only_a_device_section_counts_as_own_settings(tmp_path: Path, section: s
 def test_file_of_the_administrator_is_kept(tmp_path: Path) -> None:
     (tmp_path / "name-db.rules").write_text("# mine\n")
     assert declare_volumes(BERLIN, tmp_path) == {"name-db.rules": "# mine\n"}
+
+
+@pytest.mark.parametrize(
+    ("states", "status", "message"),
+    [
+        ("first=disabled; second=enabled", 0, ""),
+        ("first=; second=disabled", 1, "run systemctl enable second\n"),
+        ("first=enabled-runtime; second=alias", 1, "run systemctl enable first\n"),
+        ("first=masked; second=masked", 1, "run systemctl unmask first && systemctl enable first\n"),
+        ("first=; second=static", 0, "cannot tell whether first starts at boot"),
+    ],
+)
+def test_service_must_be_enabled_under_one_of_its_names(states: str, status: int, message: str) -> None:
+    fakes = f'step=test; {states}; query_unit_state() {{ eval echo "\\$$1"; }}'
+    result = run_sh(replace_steps(make_host(BERLIN), f"{fakes}; check_starts_at_boot first second"))
+    assert result.returncode == status
+    assert message in result.stderr and bool(message) == bool(result.stderr)
+
+
+@pytest.mark.parametrize(("is_required", "has_file"), [(True, False), (True, True), (False, False)])
+def test_mpathconf_is_advised_if_the_unit_lacks_its_file(tmp_path: Path, is_required: bool, has_file: bool) -> None:
+    file = tmp_path / "multipath.conf"
+    if has_file:
+        file.touch()
+    unit = f"ConditionPathExists={file}" if is_required else "ConditionVirtualization=!container"
+
+    fakes = f"step=test; MULTIPATH_CONF={file}; systemctl() {{ echo '{unit}'; }}; multipathd() {{ :; }}"
+    result = run_sh(replace_steps(make_host(BERLIN), f"{fakes}; check_multipathd"))
+    assert ("mpathconf --enable" in result.stderr) == (is_required and not has_file)
