@@ -440,7 +440,10 @@ store_login() {
     set -- iscsiadm -m node -T "$1" -p "$2"
 
     "$@" >/dev/null 2>&1 || quietly "$@" -o new # this would reset an existing record
-    quietly "$@" -o update -n node.startup -v automatic -n $auth.authmethod -v $method \
+
+    # A record inherits iscsid.conf, whose settings may prevent the scan for disks, or all logins but the first.
+    quietly "$@" -o update -n node.startup -v automatic -n node.session.scan -v auto -n node.leading_login -v No \
+        -n $auth.authmethod -v $method \
         -n $auth.username -v "$chap_user" -n $auth.password -v "$chap_secret" \
         -n $auth.username_in -v "$mutual_user" -n $auth.password_in -v "$mutual_secret"
 

@@ -165,6 +165,7 @@ async def test_disk_reported_as_ready_returns_after_a_reboot(sites: ClusterSites
             await set_up(sites, node, "--volume", "db")
         await node.run(f"SYSTEMCTL_SKIP_SYSV=1 systemctl enable {unit}")
 
+    await node.run("printf 'node.session.scan = manual\\nnode.leading_login = Yes\\n' >>/etc/iscsi/iscsid.conf")
     printed = await set_up(sites, node)
     assert "/dev/pairvol/db is ready" in printed
 
