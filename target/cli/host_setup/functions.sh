@@ -384,7 +384,16 @@ declare_volume() {
         rm "$file"
         quietly multipathd reconfigure
     fi
-    grep -sqxF "/$2/" /etc/multipath/wwids || quietly multipath -a "$2"
+    grep -sqxF "/$2/" /etc/multipath/wwids || quietly multipath -a "$2" || { check_blacklist "$2" && false; }
+}
+
+# Fail if multipath rejects a WWID or a disk. Unlike the running multipathd, it has the settings of the next boot.
+check_blacklist() {
+    local output cause
+    output=$(multipath -v3 -a "$1" 2>&1) && return
+    cause=$(echo "$output" | grep blacklisted | tail -n 1)
+    [ -z "$cause" ] || fail "multipath ignores $1 (${cause##*| }); narrow the blacklist in $MULTIPATH_CONF or
+/etc/multipath/conf.d, run multipathd reconfigure, and repeat this command"
 }
 
 # ---- The shim
@@ -498,10 +507,12 @@ list_paths() { [ "$1" != "$5" ] || list_disks "$2" "$3" "$4"; }
 wait_for() {
     local description=$1 seconds=0 limit
     shift
-    until "$@"; do
-        seconds=$((seconds + 1))
+    while true; do
         limit=$DEVICE_TIMEOUT_SECONDS
-        [ ! -e /run/udev/queue ] || limit=$BUSY_UDEV_TIMEOUT_SECONDS
+        [ ! -e /run/udev/queue ] || limit=$BUSY_UDEV_TIMEOUT_SECONDS # before COMMAND, which may queue events itself
+        if "$@"; then return 0; fi
+
+        seconds=$((seconds + 1))
         [ $seconds -le $limit ] || fail "$description is missing; see multipath -ll and pairvol health"
         [ $((seconds % 20)) != 0 ] || warn "waiting for $description"
         sleep 1
@@ -546,7 +557,11 @@ raise_read_ahead() {
 
 # attach_data LINK WWID READ_AHEAD
 attach_data() {
-    local map
+    local disk map
+    for disk in $(each_path list_paths "$2"); do
+        check_blacklist "/dev/$disk"
+    done
+
     wait_for "the map of $2" create_map "$2"
     map=$(find_map "$2")
     grow_map "$map"

@@ -166,6 +166,13 @@ async def test_disk_reported_as_ready_returns_after_a_reboot(sites: ClusterSites
         await node.run(f"SYSTEMCTL_SKIP_SYSV=1 systemctl enable {unit}")
 
     await node.run("printf 'node.session.scan = manual\\nnode.leading_login = Yes\\n' >>/etc/iscsi/iscsid.conf")
+    for entry, cause in (('wwid ".*"', "wwid"), ('devnode "^sd[a-z0-9]+"', "device node name")):
+        await node.write_file("/etc/multipath.conf", f"blacklist {{\n  {entry}\n}}\n")
+        with pytest.raises(StepFailed, match=f"multipath ignores .*{cause}.* blacklisted"):
+            await set_up(sites, node)
+    await node.run("""printf 'blacklist_exceptions {\\n  devnode "^sd"\\n}\\n' >>/etc/multipath.conf""")
+    await node.run("multipathd reconfigure")
+
     printed = await set_up(sites, node)
     assert "/dev/pairvol/db is ready" in printed
 
