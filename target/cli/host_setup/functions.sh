@@ -9,6 +9,7 @@
 #   reattach_command            empty unless the arrays reject the host after a restore
 #   each_section COMMAND        runs COMMAND FILE MARK TEXT for each section of the multipath settings
 #   each_login COMMAND          runs COMMAND TARGET PORTAL
+#   each_site COMMAND           runs COMMAND SITE TARGET PORTAL... with the portals of each_login
 #   each_path COMMAND           runs COMMAND TARGET PORTAL LUN WWID
 #   each_volume COMMAND         runs COMMAND NAME WWID KIND READ_AHEAD. KIND is data or quorum. READ_AHEAD is in KiB,
 #                               or 0 for the default
@@ -20,6 +21,7 @@ SESSIONS=/sys/class/iscsi_session
 DEVICE_TIMEOUT_SECONDS=60
 BUSY_UDEV_TIMEOUT_SECONDS=600
 NEEDS_REATTACH_STATUS=3
+LOGIN_RETRIES=node.session.initial_login_retry_max # each takes 15 s, and the default is 8
 
 # ---- Messages and files
 
@@ -76,6 +78,12 @@ list_stored_portals() {
         if [ "$target" = "$1" ]; then echo "$portal"; fi
     done
 }
+
+# read_setting TARGET PORTAL NAME
+read_setting() { iscsiadm -m node -T "$1" -p "$2" 2>/dev/null | sed -n "s/^$3 = //p" | head -n 1; }
+
+# write_setting TARGET PORTAL NAME VALUE
+write_setting() { quietly iscsiadm -m node -T "$1" -p "$2" -o update -n "$3" -v "$4"; }
 
 # Print the last component of each path that exists.
 list_names() {
@@ -443,6 +451,9 @@ order_after_own_array() {
 
 # ---- Logins
 
+# Print the arguments if the host has a record that logs in there at boot.
+list_boot_login() { [ "$(read_setting "$1" "$2" node.startup)" != automatic ] || echo "$1 $2"; }
+
 store_login() {
     local method=None auth=node.session.auth
     [ -z "$chap_user" ] || method=CHAP
@@ -457,7 +468,7 @@ store_login() {
         -n $auth.username_in -v "$mutual_user" -n $auth.password_in -v "$mutual_secret"
 
     # A lost site then delays the boot by 15 s instead of 120 s, and pairvol-login.service keeps trying.
-    [ -z "$shim_token" ] || quietly "$@" -o update -n node.session.initial_login_retry_max -v 1
+    [ -z "$shim_token" ] || quietly "$@" -o update -n $LOGIN_RETRIES -v 1
 }
 
 # Succeed if SESSION could reconnect. It does so with the accounts of its login, and not with those of its record.
@@ -467,9 +478,25 @@ has_current_accounts() {
     [ "$accounts" = "$(printf '%s\n' "$chap_user" "$chap_secret" "$mutual_user" "$mutual_secret")" ]
 }
 
-# A failure is reported later, so that the host still gets its paths to the other site.
+# Try only once. The record keeps its retries for the boot, at which the array may still be starting.
 log_in() {
-    [ -n "$(list_sessions "$1" "$2")" ] || quietly iscsiadm -m node -T "$1" -p "$2" --login || true
+    local retries
+    [ -z "$(list_sessions "$1" "$2")" ] || return 0
+    retries=$(read_setting "$1" "$2" $LOGIN_RETRIES)
+
+    write_setting "$1" "$2" $LOGIN_RETRIES 1
+    quietly iscsiadm -m node -T "$1" -p "$2" --login || true
+    write_setting "$1" "$2" $LOGIN_RETRIES "$retries"
+}
+
+# Try all portals at once. A failure is reported later, so that the host still gets its paths to the other site.
+log_in_at_site() {
+    local target=$2 portal
+    shift 2
+    for portal; do
+        log_in "$target" "$portal" &
+    done
+    wait
 }
 
 renew_login() {
@@ -493,8 +520,30 @@ rescan() {
     done
 }
 
-check_login() {
-    [ -n "$(list_sessions "$1" "$2")" ] || fail "there is no session with $2; correct that, and repeat this command"
+# Fail unless the host has a session with the site, and with its shim. A site may have portals for other hosts.
+check_site() {
+    local site=$1 target=$2 portal sessions
+    shift 2
+    sessions=$(for portal; do list_sessions "$target" "$portal"; done)
+    [ -n "$sessions" ] || fail "there is no session with $site at $*; correct that, and repeat this command"
+
+    for portal; do
+        [ -z "$(list_sessions "$target" "$portal")" ] || continue
+        [ "${portal%,*}" != "$shim_portal" ] ||
+            fail "there is no session with $site through the shim; see journalctl -u pairvol-shim"
+        skip_portal "$site" "$target" "$portal"
+    done
+}
+
+# Keep a portal from delaying the boot by minutes. An earlier login stays, because its network may only be down.
+skip_portal() {
+    if echo "$earlier_logins" | grep -qxF "$2 $3"; then
+        write_setting "$2" "$3" $LOGIN_RETRIES 1
+        warn "skipping $1's portal $3 until the next boot; to drop it, run iscsiadm -m node -T $2 -p $3 -o delete"
+    else
+        quietly iscsiadm -m node -T "$2" -p "$3" -o delete
+        warn "skipping $1's portal $3; if this host should reach it, correct that, and repeat this command"
+    fi
 }
 
 # ---- Devices
@@ -626,10 +675,11 @@ $reattach_command" $NEEDS_REATTACH_STATUS
     if [ -n "$shim_token" ]; then start_shim; else order_after_own_array; fi
 
     step="log in"
+    earlier_logins=$(each_login list_boot_login)
     each_login store_login
     each_login rescan
-    each_login log_in
-    each_login check_login
+    each_site log_in_at_site
+    each_site check_site
     each_login renew_login
 
     settle

@@ -3,6 +3,7 @@
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
@@ -46,6 +47,7 @@ def format_script(host: HostAddResult) -> str:
         "set +a # no program gets the secrets in its environment",
         *_format_variables(host),
         *_format_loop("each_login", ((site.target, portal) for site, portal in logins)),
+        *_format_loop("each_site", _group_by_site(logins)),
         *_format_loop("each_path", paths),
         *_format_loop("each_volume", _name_volumes(host)),
         *_format_sections(host),
@@ -116,6 +118,12 @@ def _format_variables(host: HostAddResult) -> Iterator[str]:
     }
     yield from (format_command("{}={:option}", name, value) for name, value in variables.items())
     yield format_command("targets=$(printf '%s\\n' {})", sorted({_check_word(site.target) for site in host.sites}))
+
+
+def _group_by_site(logins: list[Login]) -> Iterator[tuple[str, ...]]:
+    """Yield the name, the target and the portals of each site at which the host logs in."""
+    for site, site_logins in groupby(logins, key=lambda login: login.site):
+        yield escape_controls(site.site), site.target, *(login.portal for login in site_logins)
 
 
 def _name_volumes(host: HostAddResult) -> Iterator[tuple[str, str, str, int]]:

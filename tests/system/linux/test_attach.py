@@ -2,6 +2,7 @@
 
 import re
 import struct
+import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 
@@ -18,6 +19,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 HOST = "iqn.1993-08.org.debian:node1"
 PORTALS = ["10.99.0.1:3260,1", "10.99.0.2:3260,2"]
+DEFAULT_LOGIN_SECONDS = 120
+"""The time for which open-iscsi tries to reach a portal."""
 PARTITION_TABLE = struct.pack("<450xB3xII48xH", 0x83, 2048, 8192, 0xAA55)
 """A master boot record with one Linux partition."""
 
@@ -173,8 +176,14 @@ async def test_disk_reported_as_ready_returns_after_a_reboot(sites: ClusterSites
     await node.run("""printf 'blacklist_exceptions {\\n  devnode "^sd"\\n}\\n' >>/etc/multipath.conf""")
     await node.run("multipathd reconfigure")
 
+    # The host has no route to the second portal.
+    await sites.cli(0, "site", "set", "--portal", f"{address(0)}:3260", "[::1]:3260")
+    began = time.monotonic()
     printed = await set_up(sites, node)
-    assert "/dev/pairvol/db is ready" in printed
+    assert time.monotonic() - began < DEFAULT_LOGIN_SECONDS
+    assert "skipping berlin's portal [::1]:3260,1;" in printed and "/dev/pairvol/db is ready" in printed
+    retries = await node.run("iscsiadm -m node -o show | grep initial_login_retry_max")
+    assert re.findall(r"\d+", retries) == ["8", "8"]
 
     await reboot(node)
     await until_two_paths(node, wwid)

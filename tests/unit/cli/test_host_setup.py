@@ -155,3 +155,27 @@ def test_mpathconf_is_advised_if_the_unit_lacks_its_file(tmp_path: Path, is_requ
     fakes = f"step=test; MULTIPATH_CONF={file}; systemctl() {{ echo '{unit}'; }}; multipathd() {{ :; }}"
     result = run_sh(replace_steps(make_host(BERLIN), f"{fakes}; check_multipathd"))
     assert ("mpathconf --enable" in result.stderr) == (is_required and not has_file)
+
+
+@pytest.mark.parametrize(
+    ("reached", "earlier", "status", "change"),
+    [
+        ("a:1,1 b:1,1", "", 0, ""),
+        ("a:1,1", "", 0, "-p b:1,1 -o delete"),
+        ("a:1,1", "b:1,1", 0, "-p b:1,1 -o update -n node.session.initial_login_retry_max -v 1"),
+        ("b:1,1", "", 1, ""),
+        ("", "", 1, ""),
+    ],
+    ids=["all", "new portal", "earlier login", "shim", "whole site"],
+)
+def test_only_a_new_login_that_the_site_can_spare_is_dropped(
+    reached: str, earlier: str, status: int, change: str
+) -> None:
+    site = replace(BERLIN, portals=(Portal("a:1", 1), Portal("b:1", 1)))
+    settings = f"step=test; shim_portal={'a:1' if reached else 'none'}; earlier_logins='iqn.first {earlier}'"
+    fakes = f'list_sessions() {{ echo "{reached}" | grep -oF "$2" || true; }}; quietly() {{ echo "$*"; }}'
+
+    result = run_sh(replace_steps(make_host(site), f"{settings}; {fakes}; each_site check_site"))
+    assert result.returncode == status
+    assert result.stdout.removeprefix("iscsiadm -m node -T iqn.first ").strip() == change
+    assert ("skipping berlin's portal b:1,1" in result.stderr) == bool(change)
