@@ -46,6 +46,16 @@ pairvol_provide_tool() {
         cp "$PAIRVOL_CONSTRAINTS" "$environment/constraints.txt"
 }
 
+# pairvol_provide_conda_tool NAME VERSION: unless the program is on PATH, installs it from conda-forge, and adds it.
+pairvol_provide_conda_tool() {
+    local prefix="$PAIRVOL_CACHE/$1-$2"
+    PATH="$PATH:$prefix/bin"
+    if command -v "$1" >/dev/null; then return 0; fi
+    command -v micromamba >/dev/null || { pairvol_say "this check needs $1 or micromamba on PATH" && exit 2; }
+    pairvol_say "installing $1 into $prefix (first run only)"
+    micromamba create -q -y -p "$prefix" -c conda-forge "$1=$2"
+}
+
 # Succeeds if the environment works and, if PYTHON is set, was created by that interpreter's installation.
 pairvol_venv_is_usable() {
     local describe='import sys; assert sys.version_info >= (3, 11); print(sys.base_prefix, sys.version)' found
