@@ -25,7 +25,7 @@ CI = (
     Stage("install", "scripts/test --install", is_prerequisite=True),
     # The README's two commands, scripts/demo and scripts/test, as an ordinary user on a machine that has only Python.
     Stage("readme", "scripts/verify debian", after=("install",)),
-    Stage("pages", "scripts/check-workflows && scripts/docs", after=("install",)),
+    Stage("pages", "scripts/check-workflows && scripts/check-shell && scripts/docs", after=("install",)),
     _CLUSTER,
     Stage(
         "system",
