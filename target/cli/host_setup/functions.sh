@@ -467,6 +467,9 @@ store_login() {
         -n $auth.username -v "$chap_user" -n $auth.password -v "$chap_secret" \
         -n $auth.username_in -v "$mutual_user" -n $auth.password_in -v "$mutual_secret"
 
+    # This removes the limit of abandon_session. Old versions of open-iscsi lack the setting.
+    "$@" -o update -n node.session.reopen_max -v 0 >/dev/null 2>&1 || true
+
     # A lost site then delays the boot by 15 s instead of 120 s, and pairvol-login.service keeps trying.
     [ -z "$shim_token" ] || quietly "$@" -o update -n $LOGIN_RETRIES -v 1
 }
@@ -499,12 +502,27 @@ log_in_at_site() {
     wait
 }
 
+# abandon_session TARGET PORTAL SESSION
+# After its restart, iscsid refuses a logout until the session has reconnected, which an old account prevents. When it
+# starts, it takes the account from the kernel, but the limit of its attempts from the record.
+abandon_session() {
+    local status=0
+    warn "restarting iscsid, because it cannot log out of $2; all iSCSI sessions reconnect"
+
+    # A refused login sets the count of attempts to initial_login_retry_max, which must exceed the limit.
+    quietly iscsiadm -m node -T "$1" -p "$2" -o update -n node.session.reopen_max -v 1 \
+        ${shim_token:+-n node.session.initial_login_retry_max -v 2}
+    (quietly systemctl restart iscsid && wait_for "the logout from $2" test ! -e "$SESSIONS/session$3") || status=$?
+    store_login "$1" "$2"
+    return $status
+}
+
 renew_login() {
     local session
     for session in $(list_sessions "$1" "$2"); do
         if has_current_accounts "$session"; then continue; fi
         require_no_service "the session with $2 has an old CHAP account, and must log in again"
-        quietly iscsiadm -m session -r "$session" --logout
+        iscsiadm -m session -r "$session" --logout >/dev/null 2>&1 || abandon_session "$1" "$2" "$session"
         quietly iscsiadm -m node -T "$1" -p "$2" --login
     done
 }

@@ -270,6 +270,15 @@ async def test_script_sets_up_moves_and_removes_a_shim(sites: ClusterSites, node
             await set_up(sites, node, change, first=use)
     assert await node.run(show_state) == state
     await set_up(sites, node)
+
+    # A restart of iscsid leaves the sessions reconnecting with the old secret.
+    await sites.cli(0, "host", "set", HOST, "--new-secret", "--force")
+    await node.run("systemctl restart iscsid")
+    await node.until("! grep -qx LOGGED_IN /sys/class/iscsi_session/*/state")
+    await set_up(sites, node)
+    await node.until("[ $(multipath -ll | grep -cE 'active (ready|ghost)') = 2 ]")
+    await node.run("[ $(grep -rh reopen_max /etc/iscsi/nodes /var/lib/iscsi/nodes | grep -cv '= 0') = 0 ]")
+
     await reboot(node)
     await node.until("[ -e /dev/pairvol/quorum ] && [ $(iscsiadm -m session | wc -l) = 2 ]")
     assert await list_portals(node) == [PORTALS[0], "127.0.0.1:3261,2"]
