@@ -92,6 +92,10 @@ class QuorumHost(Message, frozen=True):
     """True if its own shim relays one of its sessions."""
     luns: tuple[int, ...] | None = None
     """The LUNs that the host may use at this site, or None for all."""
+    unused_luns: tuple[int, ...] = ()
+    """The LUNs of the group's data volumes to which none of the host's sessions at this site has sent a command."""
+    has_old_secret: bool = False
+    """True if a session of the host or of its shim has logged in here with a CHAP secret that has changed since."""
 
     @property
     def is_pattern(self) -> bool:

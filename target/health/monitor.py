@@ -252,7 +252,7 @@ class HealthMonitor:
         self._access = array.portal.access
         self._session_losses = array.portal.session_losses
         self._list_initiators = array.list_initiators
-        self._list_quorum_hosts = partial(list_quorum_hosts, array.portal)
+        self._portal = array.portal
         self._events = array.history
         self._turns = array.report_turns
 
@@ -273,6 +273,7 @@ class HealthMonitor:
         self.sample_count = 0
         self._published: tuple[Peer, SiteFacts] | None = None
         self._is_publication_scheduled = False
+        array.server.attachments.on_attached = self._on_attached
 
     def start(self) -> None:
         """Start sampling in the background."""
@@ -354,7 +355,17 @@ class HealthMonitor:
         """
         if mask.role is Role.HOST:  # logins are not events
             self._pace.note_activity(time.monotonic())
-        if mask.shim and not self._is_publication_scheduled:
+        if mask.shim:
+            self._schedule_publication()
+
+    def _on_attached(self, lun: int, name: str) -> None:
+        """Publish the hosts of quorum disks before the next sample, if the peer has ``lun`` as unused by the host."""
+        volumes = () if self._published is None else self._published[1].volumes
+        if any(host.name == name and lun in host.unused_luns for each in volumes for host in each.quorum_hosts):
+            self._schedule_publication()
+
+    def _schedule_publication(self) -> None:
+        if not self._is_publication_scheduled:
             self._is_publication_scheduled = True
             asyncio.get_running_loop().call_soon(self._publish_sessions)  # once for a burst of sessions
 
@@ -366,7 +377,7 @@ class HealthMonitor:
 
         _, facts = self._published
         volumes = (
-            replace(each, quorum_hosts=self._list_quorum_hosts(each.lun)) if each.quorum_hosts else each
+            replace(each, quorum_hosts=self._list_quorum_hosts(each)) if each.quorum_hosts else each
             for each in facts.volumes
         )
         self._send(replace(facts, volumes=tuple(volumes)))
@@ -565,7 +576,7 @@ class HealthMonitor:
         committed = replica.record.committed
         advertised = control.pair.handshake.peer_pair
         tiebreak = control.group.tiebreak
-        quorum_hosts = self._list_quorum_hosts(facts.lun) if replica.identity.is_won_by_claim else ()
+        quorum_hosts = self._list_quorum_hosts(facts) if replica.identity.is_won_by_claim else ()
         return replace(
             facts,
             epoch=committed.epoch,
@@ -585,6 +596,12 @@ class HealthMonitor:
             should_arm=committed.should_arm,
             can_arbitrate_alone=quorum_state.can_arbitrate_alone(replica),
         )
+
+    def _list_quorum_hosts(self, disk: VolumeFacts) -> tuple[QuorumHost, ...]:
+        """Return the hosts of a quorum ``disk``, with their use of the other volumes of its group."""
+        luns = (member.lun for member in self._volumes.groups.list_others(disk.group, disk.name))
+        users = {lun: self._list_initiators(lun) for lun in luns if lun in self._volumes.units}
+        return list_quorum_hosts(self._portal, disk.lun, users)
 
     def _observe_fencing(self, disk: PairControl, hosts: Sequence[QuorumHost], now: float) -> Iterator[UnfencedHost]:
         """Yield the ``hosts`` of a quorum ``disk`` that stay fenced from only a part of its group."""

@@ -100,6 +100,7 @@ class TargetChap:
         self.is_authenticated = False
         self._account = account
         self._mutual = mutual
+        self._is_mutual_requested = False
         self._challenges = challenges
         self._challenge_bytes = challenge_bytes
         self._algorithm: ChapAlgorithm | None = None
@@ -121,7 +122,12 @@ class TargetChap:
 
         self._verify(self._algorithm, pairs["CHAP_N"], _decode_value(pairs["CHAP_R"]))
         self.is_authenticated = True
-        return self._answer_challenge(self._algorithm, pairs) if "CHAP_C" in keys else []
+        self._is_mutual_requested = "CHAP_C" in keys
+        return self._answer_challenge(self._algorithm, pairs) if self._is_mutual_requested else []
+
+    def can_repeat(self, account: ChapAccount, mutual: ChapAccount | None) -> bool:
+        """Return True if the initiator could repeat this exchange with a target that has these accounts."""
+        return account == self._account and (mutual == self._mutual or not self._is_mutual_requested)
 
     def close(self) -> None:
         """Release the challenge when the login ends, whether or not it succeeded."""

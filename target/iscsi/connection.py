@@ -173,6 +173,11 @@ class Connection:
         return "" if chap is None else chap.user
 
     @property
+    def has_old_secret(self) -> bool:
+        """Whether a CHAP secret of the login has changed since, so that the initiator could not repeat that login."""
+        return self._login.has_old_secret
+
+    @property
     def parameters(self) -> SessionParameters:
         return self._login.parameters
 

@@ -352,6 +352,12 @@ class PortalConnection(asyncio.BufferedProtocol):
         return self._connection.chap_user or ""
 
     @property
+    def has_old_secret(self) -> bool:
+        """Whether a CHAP secret has changed since the login."""
+        assert self._connection is not None
+        return self._connection.has_old_secret
+
+    @property
     def origin(self) -> str:
         """The local user, or the initiator with its CHAP user and address, for the record of an operator's command."""
         assert self._connection is not None

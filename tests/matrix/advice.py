@@ -93,7 +93,8 @@ def _list_advice(installation: MatrixSetup, site: str, finding: dict[str, Any], 
     sources = [fix for fix in finding["fixes"] if "keep the data of" in fix["condition"]]
     for fix in finding["fixes"]:
         condition = fix["condition"]
-        command = fix["command"]
+        # The matrix's hosts attach their volumes without the setup script.
+        command = re.sub(r"^\((pairvol .*) --script .*", r"\1", fix["command"])
         holds = installation.judge_advice(condition, command)
         if holds is None:
             holds = _holds(installation, condition, len(sources) == 1, lost_site)

@@ -1,6 +1,6 @@
 """The declarations of the ``host`` commands."""
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from msgspec import field
 
@@ -150,8 +150,13 @@ def advise_reattach(host: str, volumes: Iterable[str]) -> Advice:
     return advise("host reattach", host, volume=",".join(volumes)).accepting(LossKind.HOST_DISK, host)
 
 
-def format_setup_line(host: str = "IQN") -> str:
-    """Return the command line that sets up a Linux host. Without the ``echo``, it would succeed if pairvol fails."""
+def format_setup_line(host: str = "IQN", volumes: Sequence[str] = ()) -> str:
+    """Return the command line that sets up a Linux host, and first gives it ``volumes``.
+
+    Without the ``echo``, the line would succeed if pairvol fails.
+    """
+    if volumes:
+        return format_command("(pairvol host set {} --volume {} --script || echo exit 1) | ssh HOST sh", host, volumes)
     return format_command("(pairvol host set {} --script || echo exit 1) | ssh HOST sh", host)
 
 

@@ -4,8 +4,9 @@ A *cluster* is a group with an active/passive quorum disk, and the hosts that re
 :func:`_find_obstacle` gives the answer. The table of ``pairvol status``, the findings, the metrics and the web UI only
 present it. Whether the group would also survive the loss of an array is its ``Protection``.
 
-The arrays see neither the devices of a node nor its cluster software. An obstacle therefore proves that a node cannot
-take over, but no text may claim that it can.
+A node is ready only on evidence: it has sent a command to each data volume at its own site, and its sessions have the
+secrets that its next login needs. The arrays see neither its multipath maps nor its cluster software, so no text may
+claim that a node can take over.
 """
 
 from collections.abc import Iterator, Sequence
@@ -19,6 +20,7 @@ from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.shell import format_command
 from target.api.advice import Fix, advise
+from target.api.commands.hosts import format_setup_line
 from target.api.health_report import ClusterHealth, Finding, Kind, Level, NodeHealth
 from target.api.site_facts import DiskState, QuorumHost, Service, UnfencedHost, WriteState
 from target.health.findings.service import suggest_takeover
@@ -55,6 +57,8 @@ class _Node:
     is_owner: bool
     has_session: bool
     """True if the host is logged in at either site."""
+    has_old_secret: bool
+    """True if the host or its shim has a session at either site that could not log in again."""
     is_served_remotely: bool = False
     """True for an owner that has lost the quorum disk with its array, and still writes at the other site."""
 
@@ -127,14 +131,16 @@ def _list_nodes(disk: VolumeView, status: PairStatus) -> Iterator[_Node]:
         seen = [(site, hosts[name]) for site, hosts in ((disk.site, here), (disk.peer, at_peer)) if name in hosts]
         homes = [(site, host) for site, host in seen if (host.is_near if host.needs_shim else host.is_relayed)]
         has_session = any(host.is_logged_in for _, host in seen)
+        has_old_secret = any(host.has_old_secret for _, host in seen)
 
         if homes:
             site, host = homes[0]
-            yield _Node(host, site, name == owner, has_session)
+            yield _Node(host, site, name == owner, has_session, has_old_secret)
         elif (host := seen[0][1]).needs_shim:
             # No report has the host as near. It is therefore at the opposite site, unless it has no `near` setting.
             other_site = disk.peer if name in here else disk.site
-            yield _Node(host, "" if host.is_near is None else other_site, name == owner, has_session)
+            site = "" if host.is_near is None else other_site
+            yield _Node(host, site, name == owner, has_session, has_old_secret)
 
 
 # The answer
@@ -162,9 +168,11 @@ def _find_obstacle(cluster: _Cluster, node: _Node, defects: Sequence[_Obstacle])
     obstacles = chain(
         (each for each in defects if each.site == node.site or not (each.site or node.is_owner)),
         _check_access(cluster, node),
+        _check_secret(node),
         _check_shim(cluster, node),
         (replace(each, is_finding=cluster.is_running) for each in _check_group(cluster, node)),
         _check_login(cluster, node),
+        _check_use(cluster, node),
     )
     return next(obstacles, None)
 
@@ -173,7 +181,7 @@ def _check_remote_owner(cluster: _Cluster, node: _Node) -> _Obstacle | None:
     """Return the reason why an owner whose array has returned cannot win the quorum disk back, or None."""
     if cluster.status.replication_state is not PairState.PAIR:
         return None
-    return next(chain(_check_shim(cluster, node), _check_login(cluster, node)), None)
+    return next(chain(_check_secret(node), _check_shim(cluster, node), _check_login(cluster, node)), None)
 
 
 def _is_unknown(cluster: _Cluster, node: _Node) -> bool:
@@ -197,10 +205,31 @@ def _check_access(cluster: _Cluster, node: _Node) -> Iterator[_Obstacle]:
 
     replicas = (view.get_replica(node.site) for view, _ in cluster.volumes)
     if missing := [each.name for each in replicas if each is not None and each.lun not in host.luns]:
-        names = list_names(missing)
-        command = format_command("pairvol host set {} --volume {}", host.name, missing)
-        fix = Fix(f"To give {names} to {shorten_name(host.name)}", command)
-        yield _Obstacle(f"it has no access to {names}", fixes=(fix,), kind=Kind.HOST_LACKS_VOLUME)
+        fix = _suggest_setup(node, missing)
+        yield _Obstacle(f"it has no access to {list_names(missing)}", fixes=(fix,), kind=Kind.HOST_LACKS_VOLUME)
+
+
+def _check_use(cluster: _Cluster, node: _Node) -> Iterator[_Obstacle]:
+    """Yield an obstacle if the node has not attached each data volume at its own site, to which a win moves them."""
+    if not node.host.needs_shim:
+        return
+
+    replicas = (view.get_replica(node.site) for view, _ in cluster.volumes)
+    if unused := [each.name for each in replicas if each is not None and each.lun in node.host.unused_luns]:
+        reason = f"it has sent no command to {list_names(unused)} at {node.site}"
+        fixes = (_suggest_setup(node),)
+        yield _Obstacle(reason, fixes=fixes, kind=Kind.HOST_LACKS_VOLUME, is_finding=cluster.is_running)
+
+
+def _check_secret(node: _Node) -> Iterator[_Obstacle]:
+    if not node.has_old_secret:
+        return
+
+    fix = _suggest_setup(node)
+    if node.is_owner:  # the script does not log out under a running service
+        fix = replace(fix, condition=f"First move the service to another node. {fix.condition}")
+    reason = "it is logged in with an old CHAP secret"
+    yield _Obstacle(reason, "its next reconnection will fail", (fix,), Kind.OLD_SECRET)
 
 
 def _check_shim(cluster: _Cluster, node: _Node) -> Iterator[_Obstacle]:
@@ -221,9 +250,14 @@ def _check_login(cluster: _Cluster, node: _Node) -> Iterator[_Obstacle]:
 
 
 def _describe_setup(node: _Node, reason: str, *, is_finding: bool) -> _Obstacle:
-    name = node.host.name
-    fix = Fix(f"For the commands to run on {shorten_name(name)}", format_command("pairvol host add {}", name))
+    fix = _suggest_setup(node)
     return _Obstacle(reason, fixes=(fix,), kind=Kind.SHIM_MISSING, site=node.site, is_finding=is_finding)
+
+
+def _suggest_setup(node: _Node, volumes: Sequence[str] = ()) -> Fix:
+    """Return the line that gives the node ``volumes``, and runs its setup script."""
+    name = node.host.name
+    return Fix(f"To set up {shorten_name(name)}, with its address as HOST", format_setup_line(name, volumes))
 
 
 def _check_group(cluster: _Cluster, node: _Node) -> Iterator[_Obstacle]:

@@ -231,7 +231,9 @@ async def read_usage(context: Context, request: UsageRequest) -> dict[str, Repli
             tuple(sorted(hosts)),
             divergence.may_lose_writes(replica),
             new_wwid_sources,
-            quorum_hosts=list_quorum_hosts(context.array.portal, unit.lun) if replica.identity.is_won_by_claim else (),
+            quorum_hosts=list_quorum_hosts(context.array.portal, unit.lun, {})
+            if replica.identity.is_won_by_claim
+            else (),
             has_registrations=bool(unit.reservation.persistent.registrations),
             needs_resync_image=status.image is not None and status.image.state.is_restore_due,
             out_of_sync_bytes=len(replica.dirty) * REGION_BYTES,

@@ -74,11 +74,13 @@ class Attachment(Stored, frozen=True):
 class Attachments:
     """The attachments of all hosts. Shims and ``pairvol`` itself have none, because they cache no data.
 
-    ``on_change`` is called with the LUN and the host of each attachment that has changed.
+    ``on_change`` is called with the LUN and the host of each attachment that has changed. ``on_attached`` is called
+    with them when a session has sent its first command to a LUN.
     """
 
     def __init__(self) -> None:
         self.on_change: Callable[[int, str], None] = lambda lun, host: None
+        self.on_attached: Callable[[int, str], None] = lambda lun, host: None
         self._luns: dict[int, dict[str, Attachment]] = {}
         self._sessions: dict[ITNexus, set[int]] = {}
         """The logged-in nexuses, each with the LUNs to which it has attached without reading their WWIDs."""
@@ -189,6 +191,7 @@ class Attachments:
         if not self.is_attached(nexus, unit.lun):
             self._attach(nexus, unit)
             unread.add(unit.lun)
+            self.on_attached(unit.lun, nexus.initiator_name)
         if reads_wwid:
             unread.discard(unit.lun)
 

@@ -15,7 +15,7 @@ from storage_model.pair.states import PairRole
 from storage_model.reservations.persistent import ReservationType
 from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
-from tests.support.cdbs import RELEASE_6, RESERVE_6, pr_out_cdb, read_cdb, write_cdb
+from tests.support.cdbs import RELEASE_6, RESERVE_6, TEST_UNIT_READY, pr_out_cdb, read_cdb, write_cdb
 from tests.support.hand_written_sites import BLOCK
 from tests.support.health_waits import format_report, has_text, wait_for_health, wait_for_output
 from tests.support.pages import page
@@ -84,6 +84,18 @@ async def fence(session: IscsiSession, lun: int) -> None:
     assert await send(session, _RESERVE_FOR_ALL_REGISTRANTS, key + bytes(16), lun) == ScsiStatus.GOOD
 
 
+async def scan(session: IscsiSession, lun: int = DATA_LUN) -> IscsiSession:
+    """Send the command of a path check, which a secondary refuses. Return the session."""
+    await send(session, TEST_UNIT_READY, lun=lun)
+    return session
+
+
+async def follow_setup(cluster: QuorumSites, site: str, name: str) -> str:
+    """Run the part of the advised setup of the node ``name`` that belongs to the array, and return the script."""
+    advice = await until_health(cluster, site, rf"To set up {name}, .*: \(pairvol (.* --script) .* ssh HOST sh")
+    return await cluster.run(advice[1], site)
+
+
 async def start_owner(cluster: QuorumSites) -> IscsiSession:
     """Let node1 at berlin win the quorum disk."""
     session = await (await cluster.add_host("node1", "berlin", GROUP)).log_in()
@@ -100,13 +112,18 @@ async def test_standby_is_reported_until_it_could_take_over_or_the_cluster_stops
 
     owner = await start_owner(cluster)
     await until_health(cluster, "berlin", f"^{NODE2_AT_RISK}: its shim is not connected to paris")
-    assert host.token in await follow_advice(cluster, "berlin", "to run on node2")
+    assert host.token in await follow_setup(cluster, "berlin", "node2")
     await host.shim.start()
     await until_health(cluster, "berlin", f"^{NODE2_AT_RISK}: it is not logged in")
     direct = await host.log_in(cluster.sites.berlin)
     await until_health(cluster, "paris", f"^{NODE2_AT_RISK}: it is logged in, but not through its shim")
 
-    await host.log_in()
+    await scan(direct)
+    session = await host.log_in()
+    await until_health(cluster, "berlin", f"^{NODE2_AT_RISK}: it has sent no command to data at paris")
+    assert host.token in await follow_setup(cluster, "berlin", "node2")
+
+    await scan(session)
     table = page("target/docs/health.md").blocks
     shown = next(each.text for each in table if each.text.startswith("Cluster ")).partition("\n")[2]
     for site in OTHER_SITE:
@@ -130,13 +147,48 @@ async def test_health_at_the_other_site_knows_a_shim_as_soon_as_it_is_ready(clus
         await host.shim.stop()
         await until_health(cluster, "berlin", "is not connected to paris")
         await host.shim.start()
-        await host.log_in()
+        await scan(await host.log_in())
         assert "HEALTHY" in await cluster.run("health", "berlin")
+
+
+async def test_owner_is_reported_until_it_has_attached_a_new_volume(cluster: QuorumSites) -> None:
+    owner = await start_owner(cluster)
+    await cluster.run(f"volume add logs 1M {GROUP}")
+    await follow_setup(cluster, "berlin", "node1")
+    await until_health(cluster, "paris", "node1 cannot run the service: it has sent no command to logs at berlin")
+
+    await scan(owner, LOGS_LUN)
+    await until_health(cluster, "paris", "^HEALTHY")
+
+
+async def test_node_is_reported_while_any_of_its_sessions_has_an_old_secret(cluster: QuorumSites) -> None:
+    await start_owner(cluster)
+    old = await cluster.add_host("node2", "paris", GROUP)
+    await scan(await old.log_in())
+    other_path = await old.log_in(cluster.sites.berlin)
+    await cluster.run("host set node2 --mutual --force")  # the node's logins stay valid, because they are one-way
+    await until_health(cluster, "berlin", "^HEALTHY")
+
+    finding = f"^{NODE2_AT_RISK}: it is logged in with an old CHAP secret"
+    await cluster.run("host set node2 --no-mutual --new-secret --force")
+    for site in OTHER_SITE:
+        await until_health(cluster, site, finding)
+
+    await old.shim.stop()
+    new = await cluster.add_host("node2", "paris", GROUP)
+    assert new.token in await follow_setup(cluster, "paris", "node2")
+    await scan(await new.log_in())
+    await until_health(cluster, "paris", finding)
+    other_path.close()
+    await until_health(cluster, "paris", "^HEALTHY")
+
+    await cluster.run("host set node1 --new-secret --force")
+    await until_health(cluster, "paris", "First move the service to another node. To set up node1")
 
 
 async def test_standby_that_would_lose_during_a_resync_is_reported(cluster: QuorumSites) -> None:
     owner = await start_owner(cluster)
-    standby = await (await cluster.add_host("node2", "paris", GROUP)).log_in()
+    standby = await scan(await (await cluster.add_host("node2", "paris", GROUP)).log_in())
     await cluster.run("pair split cluster")
     for block in range(0, 2048, 128):
         assert await send(owner, write_cdb(block, 128), b"x" * 128 * BLOCK, DATA_LUN) == ScsiStatus.GOOD
@@ -155,7 +207,7 @@ async def test_standby_that_would_lose_during_a_resync_is_reported(cluster: Quor
 @pytest.mark.parametrize("survivor", ["berlin", "paris"])
 async def test_array_that_continues_alone_advises_no_takeover(cluster: QuorumSites, survivor: str) -> None:
     owner = await start_owner(cluster)
-    standby = await (await cluster.add_host("node2", survivor, GROUP)).log_in()
+    standby = await scan(await (await cluster.add_host("node2", survivor, GROUP)).log_in())
     await (cluster.sites.paris.kill() if survivor == "berlin" else cluster.sites.berlin.stop())
 
     report = await until_health(cluster, survivor, f"(?s)^AT RISK.*no answer.*{survivor} has the only current.*")
@@ -175,7 +227,7 @@ async def test_health_follows_a_tiebreak_and_the_loss_of_the_witness(tmp_path: P
         await start_owner(cluster)
         await cluster.run("pair wait cluster protected")
         assert "Cluster cluster: no node at paris has its storage ready" in await cluster.run("status")
-        standby = await (await cluster.add_host("node2", "paris", GROUP)).log_in()
+        standby = await scan(await (await cluster.add_host("node2", "paris", GROUP)).log_in())
         assert "Cluster cluster: storage protected against the loss of either site" in await cluster.run("status")
 
         try:
@@ -223,7 +275,7 @@ async def test_host_that_can_win_but_lacks_a_volume_of_the_group_is_reported(clu
     await cluster.run(f"volume add logs 1M --active-passive {GROUP}")
     for site in OTHER_SITE:
         await until_health(cluster, site, f"^{NODE2_AT_RISK}: it has no access to logs")
-    await follow_advice(cluster, "berlin", "To give logs to node2")
+    assert "logs" in await follow_setup(cluster, "berlin", "node2")
     for site in OTHER_SITE:
         await until_health(cluster, site, "^HEALTHY")
 
@@ -232,12 +284,14 @@ async def test_host_that_can_win_but_lacks_a_volume_of_the_group_is_reported(clu
 async def test_volume_that_the_owner_leaves_unfenced_is_reported_after_a_delay(cluster: QuorumSites) -> None:
     await cluster.run(f"volume add logs 1M --active-passive {GROUP}")
     await cluster.run(f"host add iqn.2026-11.org.example:reader --near paris {GROUP} --read-only")
-    await (await cluster.add_host("node2", "paris", GROUP)).log_in()
+    standby = await (await cluster.add_host("node2", "paris", GROUP)).log_in()
     host = await cluster.add_host("node1", "berlin", GROUP)
     owner = await host.log_in()
     await check_wins(owner)
     other_path = await host.log_in(cluster.sites.paris)
     for lun in (DATA_LUN, LOGS_LUN):
+        await scan(standby, lun)
+        await scan(owner, lun)
         await execute_with_ua_retry(other_path, lun, read_cdb(0, 1), b"", BLOCK, TIMEOUT_SECONDS)
     await until_health(cluster, "berlin", "^HEALTHY")
 
@@ -330,7 +384,7 @@ async def test_advised_takeover_lets_the_surviving_host_continue(
     await until_health(cluster, survivor, "^AT RISK")
 
     await cluster.sites[lost].start()
-    returned = await hosts[lost].log_in()
+    returned = await scan(await hosts[lost].log_in())
     await until_health(cluster, lost, f"^HEALTHY.*\n.*owned by {hosts[survivor].iqn} at {survivor}")
     await check_wins(sessions[survivor])
     await check_loses(returned)
@@ -354,7 +408,7 @@ async def test_write_to_a_disk_that_has_armed_itself_survives_the_loss_of_its_si
 async def test_takeover_after_the_owner_has_written_the_split_disk_lets_the_host_continue(cluster: QuorumSites) -> None:
     await cluster.run("volume set cluster --fence data --force")  # otherwise data may be stale, and gets a new WWID
     old = await (await cluster.add_host("node1", "berlin", GROUP)).log_in()
-    new = await (await cluster.add_host("node2", "paris", GROUP)).log_in()
+    new = await scan(await (await cluster.add_host("node2", "paris", GROUP)).log_in())
     assert (await execute_with_ua_retry(new, QUORUM_LUN, read_cdb(0, 1), b"", BLOCK, TIMEOUT_SECONDS)).data_in
     await check_wins(old)
     await cluster.run("pair wait cluster")

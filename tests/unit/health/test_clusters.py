@@ -50,6 +50,11 @@ def disconnect(status: PairStatus, service: HostService) -> PairStatus:
     return replace(status, state=PairState.PSUE, flags=status.flags & ~StatusFlag.LINK_UP, host_service=service)
 
 
+def test_host_in_the_report_of_release_0_5_has_no_unused_lun_and_no_old_secret() -> None:
+    host = QuorumHost.decode(b'{"name": "iqn.a:node2", "needs_shim": true, "is_logged_in": true}')
+    assert not host.unused_luns and not host.has_old_secret
+
+
 def test_copy_of_a_data_volume_blocks_only_the_nodes_of_the_secondary_site() -> None:
     assert list_reasons(evaluate(DISK, replace(DATA, state=PairState.COPY))) == ["", "data is copying", ""]
 
