@@ -186,6 +186,22 @@ async def test_node_is_reported_while_any_of_its_sessions_has_an_old_secret(clus
     await until_health(cluster, "paris", "First move the service to another node. To set up node1")
 
 
+async def test_volume_leaves_a_running_cluster_only_with_a_confirmation(cluster: QuorumSites) -> None:
+    owner = await start_owner(cluster)
+    for site, name, text in (("berlin", "data", "leaves the running cluster"), ("paris", "quorum", "no node of")):
+        result = await cluster.sites.cli(site, "volume", "set", name, "--group", "store")
+        assert result.status != 0
+        assert text in result.error and f"--accept host_disk:cluster/{name}" in result.error
+
+    await cluster.run("volume set data --group cluster --copy-rate 100M")
+    await cluster.run("volume set data --group store --accept host_disk:cluster/data")
+    await cluster.run("volume set data --group cluster")
+
+    assert await send(owner, RELEASE_6) == ScsiStatus.GOOD
+    await until_health(cluster, "berlin", "armed, no owner")
+    await cluster.run("volume set data --group store")
+
+
 async def test_standby_that_would_lose_during_a_resync_is_reported(cluster: QuorumSites) -> None:
     owner = await start_owner(cluster)
     standby = await scan(await (await cluster.add_host("node2", "paris", GROUP)).log_in())
