@@ -1,12 +1,15 @@
 """The cluster of "Use LVM and XFS" in ``target/docs/pacemaker.md``, and the ordinary work of that page."""
 
 import re
+from functools import partial
 
+from tests.support.health_waits import wait_for_output
 from tests.support.pages import page
-from tests.system.clusters.quorum_cluster import Node, QuorumCluster
+from tests.system.clusters.quorum_cluster import CLOSED_PATH_SECONDS, Node, QuorumCluster
 from tests.system.linux.guide_machines import Command
 
 _REPLACED_STATEMENTS = re.compile(r"^primitive files .*?^group shop .*?\n", re.MULTILINE | re.DOTALL)
+_IO_ERROR = re.compile(r"I/O error,? (on )?dev dm-|EXT4-fs error|XFS .*I/O error")
 
 
 class LvmCluster(QuorumCluster):
@@ -41,3 +44,32 @@ async def do_ordinary_work(cluster: QuorumCluster, owner: Node, standby: Node) -
     await standby.run(f"vgchange -ay shop --config '{as_owner}'")
     await cluster.follow("Grow a volume", as_node1=owner)
     await cluster.follow("Check a standby", as_node1=owner)
+
+    await _add_volume_as_advised(cluster, "mail")
+
+
+async def _add_volume_as_advised(cluster: QuorumCluster, name: str) -> None:
+    """Add a volume to the group, and run only the lines that health prints for the nodes."""
+    await cluster.sites.cli(0, "volume", "add", name, "16M", "--group", "shop")
+    for node in cluster.nodes:
+        read_health = partial(cluster.sites.run, node.site, "health")
+        pattern = f"To set up {node.name}, .*: (.* --volume {name} .*) ssh HOST sh"
+        await wait_for_output(read_health, pattern, status=1)
+        (line,) = re.findall(pattern, (await read_health()).output)
+        await cluster.run(Command(node.name, f"{line} sh"))
+    await cluster.sites.until_whole()
+
+
+async def change_secrets(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    """Change the secrets of both nodes, which moves the service once. Then make their sessions log in again."""
+    starts = [len(node.journal) for node in cluster.nodes]
+    for node in (standby, owner):
+        await cluster.follow("Change a node's secret", as_node1=node)
+        await cluster.until_whole()
+
+    for node in cluster.nodes:
+        await node.run("systemctl restart iscsid")
+    await cluster.until_writing(standby, seconds=CLOSED_PATH_SECONDS)
+
+    for node, start in zip(cluster.nodes, starts, strict=True):
+        assert not _IO_ERROR.search(node.journal, start)
