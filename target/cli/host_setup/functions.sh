@@ -153,10 +153,13 @@ is_service_running() {
     return 1
 }
 
+# Only the first call checks. A restart of the shim or a logout fails paths, and udev then opens their maps.
+was_idle=false
 require_no_service() {
-    if is_service_running; then
+    if ! $was_idle && is_service_running; then
         fail "$1, but the volumes are in use; stop the service or move it to another host, and repeat this command"
     fi
+    was_idle=true
 }
 
 # Remove an idle DEVICE, after the devices on it.
