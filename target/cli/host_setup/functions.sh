@@ -153,10 +153,11 @@ is_service_running() {
     return 1
 }
 
-# Only the first call checks. A restart of the shim or a logout fails paths, and udev then opens their maps.
+# Only the first call checks the disks. A restart of the shim or a logout fails paths, and udev then opens their maps.
+# A standby can win at any time, so each call checks the agent.
 was_idle=false
 require_no_service() {
-    if ! $was_idle && is_service_running; then
+    if { [ -n "$shim_token" ] && is_agent_running; } || { ! $was_idle && is_service_running; }; then
         fail "$1, but the volumes are in use; stop the service or move it to another host, and repeat this command"
     fi
     was_idle=true
@@ -458,7 +459,8 @@ order_after_own_array() {
 list_boot_login() { [ "$(read_setting "$1" "$2" node.startup)" != automatic ] || echo "$1 $2"; }
 
 store_login() {
-    local method=None auth=node.session.auth
+    local method=None auth=node.session.auth retries
+    retries=$(read_setting "$1" "$2" $LOGIN_RETRIES)
     [ -z "$chap_user" ] || method=CHAP
     set -- iscsiadm -m node -T "$1" -p "$2"
 
@@ -474,7 +476,11 @@ store_login() {
     "$@" -o update -n node.session.reopen_max -v 0 >/dev/null 2>&1 || true
 
     # A lost site then delays the boot by 15 s instead of 120 s, and pairvol-login.service keeps trying.
-    [ -z "$shim_token" ] || quietly "$@" -o update -n $LOGIN_RETRIES -v 1
+    if [ -n "$shim_token" ]; then
+        quietly "$@" -o update -n $LOGIN_RETRIES -v 1
+    elif [ "$retries" = 1 ]; then # an earlier run has skipped the portal, which may be back
+        quietly "$@" -o update -n $LOGIN_RETRIES -v 8
+    fi
 }
 
 # Succeed if SESSION could reconnect. It does so with the accounts of its login, and not with those of its record.
@@ -509,8 +515,17 @@ log_in_at_site() {
 # After its restart, iscsid refuses a logout until the session has reconnected, which an old account prevents. When it
 # starts, it takes the account from the kernel, but the limit of its attempts from the record.
 abandon_session() {
-    local status=0
-    warn "restarting iscsid, because it cannot log out of $2; all iSCSI sessions reconnect"
+    local status=0 target own_sessions
+    [ -e "$SESSIONS/session$3" ] || return 0
+    if grep -qx LOGGED_IN "$SESSIONS/session$3/state"; then
+        fail "cannot log out of $2; see iscsiadm -m session -r $3 --logout"
+    fi
+
+    # The restart makes all sessions reconnect, and only those with these arrays are known to be idle.
+    own_sessions=$(for target in $targets; do list_sessions "$target"; done | wc -l)
+    [ "$own_sessions" = "$(iscsiadm -m session 2>/dev/null | wc -l)" ] ||
+        fail "iscsid cannot log out of $2, and its restart would disturb other targets; reboot this host"
+    warn "restarting iscsid, because it cannot log out of $2"
 
     # A refused login sets the count of attempts to initial_login_retry_max, which must exceed the limit.
     quietly iscsiadm -m node -T "$1" -p "$2" -o update -n node.session.reopen_max -v 1 \
