@@ -316,7 +316,7 @@ def _add_list_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _format_list(result: VolumeListResult) -> Output:
     if not result.volumes:
-        return f"{result.site} has no volumes; add one with pairvol volume add NAME SIZE and {_MODES}"
+        return f"{result.site} has no volumes; add one with pairvol volume add NAME SIZE (joined sites need {_MODES})"
     rows = [
         (
             each.name,
