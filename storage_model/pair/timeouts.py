@@ -302,8 +302,9 @@ STOP_GRACE_SECONDS: Final = 8.0
 """Time after the signal by which a stopping array hands over each group that is in sync, even if its hosts are not
 ready. A container engine kills the array after 10 s."""
 STOP_PATH_CHECKS_SECONDS: Final = 20.0
-"""Time that a host gets to show its multipath software by path checks, once its group has been handed over. Until then,
-a stopping array keeps its sessions open for it, or answers BUSY instead of NOT READY."""
+"""Time after the signal for which a stopping array waits for the path checks of an active/active group's hosts, if it
+has handed that group over. Also the time after the handover of an active/passive group for which a host that may lack
+multipath gets BUSY instead of NOT READY."""
 STOP_PATH_CHANGE_SECONDS: Final = 5.0
 """Maximum time for which a stopping array keeps its sessions open, until each multipath host has received NOT READY."""
 STOP_FLUSH_TIMEOUT_SECONDS: Final = 2.0
