@@ -21,6 +21,15 @@ HOST = "iqn.1993-08.org.debian:node1"
 PORTALS = ["10.99.0.1:3260,1", "10.99.0.2:3260,2"]
 DEFAULT_LOGIN_SECONDS = 120
 """The time for which open-iscsi tries to reach a portal."""
+SYSTEMCTL = "SYSTEMCTL_SKIP_SYSV=1 systemctl"
+RED_HAT_CONDITION = "[Unit]\nConditionPathExists=/etc/multipath.conf\n"
+BLACKLIST_ENTRIES = {
+    'wwid ".*"': "wwid",
+    'device {\n vendor ".*"\n product ".*"\n }': "vendor/product",
+    'protocol "scsi:iscsi"': "protocol",
+    'devnode "^sd[a-z0-9]+"': "device node name",
+}
+"""Entries of multipath's blacklist, with its names for their kinds."""
 PARTITION_TABLE = struct.pack("<450xB3xII48xH", 0x83, 2048, 8192, 0xAA55)
 """A master boot record with one Linux partition."""
 
@@ -163,13 +172,33 @@ async def test_script_applies_each_change_and_survives_a_reboot(sites: ClusterSi
 async def test_disk_reported_as_ready_returns_after_a_reboot(sites: ClusterSites, node: Node, wwid: str) -> None:
     """the script on a host whose settings would lose the disk at the next boot"""
     for unit in ("open-iscsi", "multipathd"):
-        await node.run(f"SYSTEMCTL_SKIP_SYSV=1 systemctl disable {unit}")
+        await node.run(f"{SYSTEMCTL} disable {unit}")
         with pytest.raises(StepFailed, match=f"failed to check the host: .* run systemctl enable {unit}"):
             await set_up(sites, node, "--volume", "db")
-        await node.run(f"SYSTEMCTL_SKIP_SYSV=1 systemctl enable {unit}")
+        await node.run(f"{SYSTEMCTL} enable {unit}")
+
+    await node.run(f"{SYSTEMCTL} mask iscsid")
+    with pytest.raises(StepFailed, match="run systemctl unmask iscsid"):
+        await set_up(sites, node)
+    await node.run(f"{SYSTEMCTL} unmask iscsid")
+
+    # Red Hat's unit differs from Debian's by this condition.
+    await node.write_file("/etc/systemd/system/multipathd.service.d/red-hat.conf", RED_HAT_CONDITION)
+    await node.run("systemctl daemon-reload; systemctl restart multipathd; ! systemctl is-active multipathd")
+    with pytest.raises(StepFailed, match="run mpathconf --enable"):
+        await set_up(sites, node)
+    await node.run("touch /etc/multipath.conf; systemctl start multipathd")
+
+    await node.write_file("/etc/multipath.conf", 'blacklist {\n  devnode "^sd[a"\n}\n')
+    with pytest.raises(StepFailed, match="multipathd cannot start with its settings"):
+        await set_up(sites, node)
+
+    # These services start although they are disabled.
+    await node.run(f"{SYSTEMCTL} disable iscsid iscsid.socket multipathd")
+    await node.run("systemctl add-wants open-iscsi.service multipathd.service")
 
     await node.run("printf 'node.session.scan = manual\\nnode.leading_login = Yes\\n' >>/etc/iscsi/iscsid.conf")
-    for entry, cause in (('wwid ".*"', "wwid"), ('devnode "^sd[a-z0-9]+"', "device node name")):
+    for entry, cause in BLACKLIST_ENTRIES.items():
         await node.write_file("/etc/multipath.conf", f"blacklist {{\n  {entry}\n}}\n")
         with pytest.raises(StepFailed, match=f"multipath ignores .*{cause}.* blacklisted"):
             await set_up(sites, node)
@@ -256,6 +285,11 @@ async def test_script_sets_up_moves_and_removes_a_shim(sites: ClusterSites, node
     assert await count_paths(node, "data") == 1
     assert await node.run(show_state) == state
 
+    # The script leaves a shim alone while it is in use. The shim's own unit logs in at boot.
+    await node.run(f"{SYSTEMCTL} disable pairvol-shim open-iscsi")
+    with pytest.raises(StepFailed, match="run systemctl enable pairvol-shim"):
+        await set_up(sites, node, first=use)
+
     await sites.cli(0, "snapshot", "create", "shop", "one")
     await sites.cli(0, "snapshot", "restore", "shop", "one", "--force")
     with pytest.raises(StepFailed, match="pairvol host reattach"):
@@ -283,5 +317,6 @@ async def test_script_sets_up_moves_and_removes_a_shim(sites: ClusterSites, node
     await node.until("[ -e /dev/pairvol/quorum ] && [ $(iscsiadm -m session | wc -l) = 2 ]")
     assert await list_portals(node) == [PORTALS[0], "127.0.0.1:3261,2"]
 
+    await node.run(f"{SYSTEMCTL} enable open-iscsi")
     await set_up(sites, node, "--read-only")
     assert await list_portals(node) == PORTALS

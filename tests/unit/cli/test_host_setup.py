@@ -132,29 +132,32 @@ def test_file_of_the_administrator_is_kept(tmp_path: Path) -> None:
     ("states", "status", "message"),
     [
         ("first=disabled; second=enabled", 0, ""),
+        ("first=enabled; second=masked", 0, ""),
+        ("first=disabled; second=; user=enabled", 0, ""),
         ("first=; second=disabled", 1, "run systemctl enable second\n"),
         ("first=enabled-runtime; second=alias", 1, "run systemctl enable first\n"),
-        ("first=masked; second=masked", 1, "run systemctl unmask first && systemctl enable first\n"),
+        ("first=masked; second=enabled", 1, "run systemctl unmask first && systemctl enable first\n"),
         ("first=; second=static", 0, "cannot tell whether first starts at boot"),
     ],
 )
 def test_service_must_be_enabled_under_one_of_its_names(states: str, status: int, message: str) -> None:
-    fakes = f'step=test; {states}; query_unit_state() {{ eval echo "\\$$1"; }}'
-    result = run_sh(replace_steps(make_host(BERLIN), f"{fakes}; check_starts_at_boot first second"))
+    """The service ``user`` depends on each unit."""
+    fakes = 'query_unit_state() { eval echo "\\$${1%.service}"; }; systemctl() { echo a.target user.service; }'
+    steps = f"step=test; user=disabled; {states}; check_starts_at_boot 'first second'"
+    result = run_sh(replace_steps(make_host(BERLIN), f"{fakes}; {steps}"))
     assert result.returncode == status
     assert message in result.stderr and bool(message) == bool(result.stderr)
 
 
-@pytest.mark.parametrize(("is_required", "has_file"), [(True, False), (True, True), (False, False)])
-def test_mpathconf_is_advised_if_the_unit_lacks_its_file(tmp_path: Path, is_required: bool, has_file: bool) -> None:
-    file = tmp_path / "multipath.conf"
-    if has_file:
-        file.touch()
-    unit = f"ConditionPathExists={file}" if is_required else "ConditionVirtualization=!container"
-
-    fakes = f"step=test; MULTIPATH_CONF={file}; systemctl() {{ echo '{unit}'; }}; multipathd() {{ :; }}"
-    result = run_sh(replace_steps(make_host(BERLIN), f"{fakes}; check_multipathd"))
-    assert ("mpathconf --enable" in result.stderr) == (is_required and not has_file)
+@pytest.mark.parametrize(
+    ("line", "state", "status"),
+    [("iscsid.startup = start", "disabled", 0), ("iscsid.startup = start", "masked", 1), ("", "disabled", 1)],
+)
+def test_iscsid_must_start_at_boot_or_on_demand(tmp_path: Path, line: str, state: str, status: int) -> None:
+    file = tmp_path / "iscsid.conf"
+    file.write_text(f"# iscsid.startup = example\n{line}\n")
+    fakes = f"step=test; ISCSID_CONF={file}; query_unit_state() {{ echo {state}; }}; systemctl() {{ :; }}"
+    assert run_sh(replace_steps(make_host(BERLIN), f"{fakes}; check_iscsid")).returncode == status
 
 
 @pytest.mark.parametrize(
