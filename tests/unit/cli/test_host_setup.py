@@ -1,5 +1,6 @@
 """The parts of a host's setup script that need no iSCSI. ``tests/system/linux/test_attach.py`` runs all of it."""
 
+import re
 import subprocess
 from dataclasses import replace
 from pathlib import Path
@@ -160,25 +161,69 @@ def test_iscsid_must_start_at_boot_or_on_demand(tmp_path: Path, line: str, state
     assert run_sh(replace_steps(make_host(BERLIN), f"{fakes}; check_iscsid")).returncode == status
 
 
-@pytest.mark.parametrize(
-    ("reached", "earlier", "status", "change"),
-    [
-        ("a:1,1 b:1,1", "", 0, ""),
-        ("a:1,1", "", 0, "-p b:1,1 -o delete"),
-        ("a:1,1", "b:1,1", 0, "-p b:1,1 -o update -n node.session.initial_login_retry_max -v 1"),
-        ("b:1,1", "", 1, ""),
-        ("", "", 1, ""),
-    ],
-    ids=["all", "new portal", "earlier login", "shim", "whole site"],
-)
-def test_only_a_new_login_that_the_site_can_spare_is_dropped(
-    reached: str, earlier: str, status: int, change: str
-) -> None:
-    site = replace(BERLIN, portals=(Portal("a:1", 1), Portal("b:1", 1)))
-    settings = f"step=test; shim_portal={'a:1' if reached else 'none'}; earlier_logins='iqn.first {earlier}'"
-    fakes = f'list_sessions() {{ echo "{reached}" | grep -oF "$2" || true; }}; quietly() {{ echo "$*"; }}'
+FAKE_ISCSIADM = r"""
+iscsiadm() {
+    case "$*" in
+        '-m session') cat "$SESSIONS"/*/line ;;
+        '-m node') ls "$records" | sed 's/$/ iqn.first/' ;;
+        *-o\ delete) rm "$records/$6" ;;
+        *$LOGIN_RETRIES*) for value; do :; done; echo "$value" >"$records/$6" ;;
+        *--login) case " $reachable " in *" $6 "*) add_session "$6" LOGGED_IN ;; *) return 8 ;; esac ;;
+        *-o\ new) echo 5 >"$records/$6" ;;
+        *-o\ update* | *--rescan) ;;
+        *) cat "$records/$6" >/dev/null && echo "node.startup = automatic\n$LOGIN_RETRIES = $(cat "$records/$6")" ;;
+    esac
+}
+add_session() {
+    mkdir "$SESSIONS/session${1%%:*}"
+    echo "tcp: [${1%%:*}] $1 ${3:-iqn.first} (non-flash)" >"$SESSIONS/session${1%%:*}/line"
+    echo "$2" >"$SESSIONS/session${1%%:*}/state"
+}
+"""
+"""A record is a file that holds its login retries. A session's number is the address of its portal."""
+FIRST, SECOND, FORMER = "1:1,1", "2:1,1", "3:1,1"
+BOTH = f"reachable='{FIRST} {SECOND}'"
 
-    result = run_sh(replace_steps(make_host(site), f"{settings}; {fakes}; each_site check_site"))
-    assert result.returncode == status
-    assert result.stdout.removeprefix("iscsiadm -m node -T iqn.first ").strip() == change
-    assert ("skipping berlin's portal b:1,1" in result.stderr) == bool(change)
+
+def run_with_records(directory: Path, records: dict[str, int], commands: str) -> tuple[int, str, dict[str, int]]:
+    """Return the status, the messages and the records' retries on a host whose default is 5. Only FIRST answers."""
+    for name in ("records", "sessions"):
+        (directory / name).mkdir()
+    for portal, retries in records.items():
+        (directory / "records" / portal).write_text(f"{retries}\n")
+    (directory / "iscsid.conf").write_text("node.session.initial_login_retry_max = 5\n")
+
+    site = replace(BERLIN, portals=(Portal("1:1", 1), Portal("2:1", 1)))
+    settings = f"cd {directory}; records=records; SESSIONS=sessions; ISCSID_CONF=iscsid.conf; reachable={FIRST}"
+    result = run_sh(replace_steps(make_host(site), f"step=test; {settings}; {FAKE_ISCSIADM}{commands}"))
+    after = {file.name: int(file.read_text()) for file in (directory / "records").iterdir()}
+    return result.returncode, result.stderr, after
+
+
+@pytest.mark.parametrize(
+    ("host", "before", "status", "after", "skipped"),
+    [
+        pytest.param(BOTH, {}, 0, {FIRST: 5, SECOND: 5}, [], id="all portals answer"),
+        pytest.param(":", {}, 0, {FIRST: 5}, [SECOND], id="new portal is dropped"),
+        pytest.param(":", {SECOND: 5}, 0, {FIRST: 5, SECOND: 1}, [SECOND], id="earlier login stays"),
+        pytest.param(
+            f"add_session {SECOND} FAILED", {SECOND: 5}, 0, {FIRST: 5, SECOND: 1}, [SECOND], id="failed session"
+        ),
+        pytest.param(BOTH, {FIRST: 20, SECOND: 1}, 0, {FIRST: 20, SECOND: 5}, [], id="skipped portal is back"),
+        pytest.param("reachable=", {}, 1, {FIRST: 1, SECOND: 1}, [], id="whole site is down"),
+        pytest.param("shim_portal=2:1", {}, 1, {FIRST: 5, SECOND: 1}, [], id="shim is down"),
+        pytest.param(BOTH, {FORMER: 5}, 0, {FIRST: 5, SECOND: 5, FORMER: 1}, [FORMER], id="former address"),
+        pytest.param(
+            f"{BOTH}; absent_site=paris", {FORMER: 5}, 0, {FIRST: 5, SECOND: 5, FORMER: 5}, [], id="absent site"
+        ),
+        pytest.param(
+            f"{BOTH}; add_session {FORMER} LOGGED_IN", {FORMER: 5}, 0, {FIRST: 5, SECOND: 5, FORMER: 5}, [], id="NAT"
+        ),
+    ],
+)
+def test_only_a_portal_that_answers_may_delay_the_boot(
+    tmp_path: Path, host: str, before: dict[str, int], status: int, after: dict[str, int], skipped: list[str]
+) -> None:
+    ended, messages, records = run_with_records(tmp_path, before, f"{host}; renew_login() {{ :; }}; set_up_logins")
+    assert (ended, records) == (status, after), messages
+    assert re.findall(r"skipping .*portal (\d:1,1)", messages) == skipped
