@@ -227,3 +227,31 @@ def test_only_a_portal_that_answers_may_delay_the_boot(
     ended, messages, records = run_with_records(tmp_path, before, f"{host}; renew_login() {{ :; }}; set_up_logins")
     assert (ended, records) == (status, after), messages
     assert re.findall(r"skipping .*portal (\d:1,1)", messages) == skipped
+
+
+@pytest.mark.parametrize(
+    ("sessions", "message"),
+    [
+        (f"add_session {FIRST} FAILED", "restarting iscsid"),
+        (f"add_session {FIRST} FAILED; add_session {SECOND} LOGGED_IN", "restarting iscsid"),
+        (f"add_session {FIRST} LOGGED_IN", "cannot log out of 1:1,1; see iscsiadm"),
+        (f"add_session {FIRST} FAILED; add_session {FORMER} LOGGED_IN iqn.other", "would disturb other targets"),
+    ],
+)
+def test_iscsid_is_restarted_only_for_a_dead_session_and_without_other_targets(
+    tmp_path: Path, sessions: str, message: str
+) -> None:
+    fakes = "systemctl() { rm -r sessions/session1; touch restarted; }"
+    steps = f"{sessions}; abandon_session iqn.first {FIRST} 1"
+    status, messages, _ = run_with_records(tmp_path, {FIRST: 5}, f"{fakes}; {steps}")
+    assert message in messages
+    assert (status == 0) == (tmp_path / "restarted").exists() == (message == "restarting iscsid")
+
+
+@pytest.mark.parametrize(("change", "status"), [("is_service_running", 0), ("is_agent_running", 1)])
+def test_later_check_ignores_open_disks_but_notices_a_standby_that_has_won(change: str, status: int) -> None:
+    idle = "step=test; shim_token=token; is_service_running() { false; }; is_agent_running() { false; }"
+    steps = f"require_no_service first; {change}() {{ true; }}; require_no_service second"
+    result = run_sh(replace_steps(make_host(BERLIN), f"{idle}; {steps}"))
+    assert result.returncode == status
+    assert ("second, but the volumes are in use" in result.stderr) == bool(status)
