@@ -198,6 +198,9 @@ async def test_disk_reported_as_ready_returns_after_a_reboot(sites: ClusterSites
     await node.run("systemctl add-wants open-iscsi.service multipathd.service")
 
     await node.run("printf 'node.session.scan = manual\\nnode.leading_login = Yes\\n' >>/etc/iscsi/iscsid.conf")
+    await node.write_file("/etc/multipath.conf", "defaults {\n  uid_attribute ID_WWN\n}\n")
+    with pytest.raises(StepFailed, match=r"multipath ignores .* from uid_attribute"):
+        await set_up(sites, node)
     for entry, cause in BLACKLIST_ENTRIES.items():
         await node.write_file("/etc/multipath.conf", f"blacklist {{\n  {entry}\n}}\n")
         with pytest.raises(StepFailed, match=f"multipath ignores .*{cause}.* blacklisted"):
