@@ -277,8 +277,14 @@ async def test_read_ahead_reaches_lvm_and_survives_a_reload_and_a_reboot(sites: 
 async def test_script_sets_up_moves_and_removes_a_shim(sites: ClusterSites, node: Node) -> None:
     """the script for a shim, beside a running service, after a restore, for the other site and without the shim"""
     await sites.cli(0, "volume", "add", "quorum", "16M", "--quorum", "--group", "shop")
-    await set_up(sites, node, "--group", "shop", "--near", "berlin")
+
+    # The first portal is on the replication network, which the host cannot reach.
+    await sites.cli(0, "site", "set", "--portal", "10.98.0.1:3260")
+    await sites.cli(0, "site", "set", "--portal", "10.98.0.1:3260", f"{address(0)}:3260")
+    printed = await set_up(sites, node, "--group", "shop", "--near", "berlin")
+    assert "skipping the portal 10.98.0.1:3260 for the shim" in printed and "/dev/pairvol/quorum is ready" in printed
     assert await list_portals(node) == ["127.0.0.1:3261,1"]
+    await sites.cli(0, "site", "set", "--portal", f"{address(0)}:3260")
     await node.run("systemctl unmask pacemaker; systemctl show -p After pacemaker | grep pairvol-shim")
     await node.run("systemctl mask pacemaker")
 
