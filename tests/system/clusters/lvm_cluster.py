@@ -10,6 +10,7 @@ from tests.system.linux.guide_machines import Command
 
 _REPLACED_STATEMENTS = re.compile(r"^primitive files .*?^group shop .*?\n", re.MULTILINE | re.DOTALL)
 _IO_ERROR = re.compile(r"I/O error,? (on )?dev dm-|EXT4-fs error|XFS .*I/O error")
+_POSTGRESQL_CONF = "/etc/postgresql/postgresql.conf"
 
 
 class LvmCluster(QuorumCluster):
@@ -73,3 +74,38 @@ async def change_secrets(cluster: QuorumCluster, owner: Node, standby: Node) -> 
 
     for node, start in zip(cluster.nodes, starts, strict=True):
         assert not _IO_ERROR.search(node.journal, start)
+
+
+async def add_postgresql(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    """Add a database to the service. As the page advises for XFS, its configuration file is on each node's own disk."""
+    for node in cluster.nodes:
+        # The work of the maintainer scripts of Debian's packages, which are only unpacked.
+        await node.run("""
+            systemd-sysusers --inline 'u postgres 990 - /var/lib/postgresql /bin/bash'
+            systemd-tmpfiles --create postgresql-common.conf
+            touch /etc/pam.d/common-{account,auth,password,session}
+            ln -s /run/postgresql /var/run/
+        """)
+        await node.write_file(_POSTGRESQL_CONF, "shared_buffers = 16MB\n")
+
+    await owner.run(f"""
+        programs=$(echo /usr/lib/postgresql/*/bin)
+        install -d -o postgres /srv/shop/pg
+        runuser postgres -c "$programs/initdb --no-sync /srv/shop/pg"
+        sync
+
+        crm configure <<END
+        primitive database ocf:heartbeat:pgsql \\
+            params pgctl=$programs/pg_ctl psql=$programs/psql pgdata=/srv/shop/pg config={_POSTGRESQL_CONF} \\
+            op start timeout=120s op stop timeout=120s op monitor interval=30s timeout=30s
+        modgroup shop add database
+        commit
+END
+        crm_resource --wait
+    """)
+
+
+async def query(node: Node, statement: str) -> str:
+    """Run an SQL statement in the database of :func:`add_postgresql`, and return its result."""
+    output = await node.run(f"cd /; runuser postgres -c '/usr/lib/postgresql/*/bin/psql -qAt -c \"{statement}\"'")
+    return output.strip()

@@ -47,7 +47,7 @@ def node_files(name: str = "pacemaker-node", *further_packages: str) -> Abstract
 
 def newest_node_files(*, in_qemu: bool = False) -> AbstractContextManager[GuestFiles]:
     """Like :func:`node_files`, but with Debian testing, which has Pacemaker 3."""
-    return debian_testing((*_NODE_PACKAGES, *SERVER_PACKAGES), "pacemaker-3-node", in_qemu=in_qemu)
+    return debian_testing((*_NODE_PACKAGES, *SERVER_PACKAGES, "postgresql"), "pacemaker-3-node", in_qemu=in_qemu)
 
 
 class EmptySites(ClusterSites):

@@ -21,7 +21,7 @@ from initiator_shim.resource_agent.ownership import RENEWAL_TIMEOUT_SECONDS
 from target.testing.harness.waiting import wait_until
 from tests.support.health_waits import wait_for_output
 from tests.system.clusters.drbd_cluster import running_drbd_cluster
-from tests.system.clusters.lvm_cluster import LvmCluster, change_secrets, do_ordinary_work
+from tests.system.clusters.lvm_cluster import LvmCluster, add_postgresql, change_secrets, do_ordinary_work, query
 from tests.system.clusters.pcs_cluster import (
     PcsCluster,
     add_power_switches,
@@ -708,6 +708,18 @@ class TestLvmWithPacemaker3:
         self, cluster: QuorumCluster, record_property: Report
     ) -> None:
         await check_fault(cluster, thaw_owner_with_queued_writes, record_property)
+
+    async def test_postgresql_on_xfs_fails_over_if_the_owners_shim_stops(
+        self, cluster: QuorumCluster, record_property: Report
+    ) -> None:
+        assert (await check_fault(cluster, add_postgresql, record_property)).restarts == 0
+        owner, standby = await cluster.until_whole()
+        await query(owner, "CREATE TABLE orders AS SELECT generate_series(1, 1000)")
+
+        assert (await check_fault(cluster, stop_shim, record_property)).restarts == 1
+
+        assert re.search("XFS .*[Ss]hut(ting)? down", owner.journal), "the agent did not meet a failed file system"
+        assert await query(standby, "SELECT count(*) FROM orders") == "1000"
 
 
 async def enable_stonith(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
