@@ -253,6 +253,7 @@ class HealthMonitor:
         self._session_losses = array.portal.session_losses
         self._list_initiators = array.list_initiators
         self._portal = array.portal
+        self._attachments = array.server.attachments
         self._events = array.history
         self._turns = array.report_turns
 
@@ -273,7 +274,7 @@ class HealthMonitor:
         self.sample_count = 0
         self._published: tuple[Peer, SiteFacts] | None = None
         self._is_publication_scheduled = False
-        array.server.attachments.on_attached = self._on_attached
+        self._attachments.on_attached = self._on_attached
 
     def start(self) -> None:
         """Start sampling in the background."""
@@ -600,7 +601,8 @@ class HealthMonitor:
     def _list_quorum_hosts(self, disk: VolumeFacts) -> tuple[QuorumHost, ...]:
         """Return the hosts of a quorum ``disk``, with their use of the other volumes of its group."""
         luns = (member.lun for member in self._volumes.groups.list_others(disk.group, disk.name))
-        users = {lun: self._list_initiators(lun) for lun in luns if lun in self._volumes.units}
+        units = self._volumes.units
+        users = {lun: self._attachments.list_confirmed_hosts(units[lun]) for lun in luns if lun in units}
         return list_quorum_hosts(self._portal, disk.lun, users)
 
     def _observe_fencing(self, disk: PairControl, hosts: Sequence[QuorumHost], now: float) -> Iterator[UnfencedHost]:

@@ -33,10 +33,10 @@ class QuorumHost:
     shim: Shim
     _cleanup: AsyncExitStack
 
-    async def log_in(self, server: Program | None = None) -> IscsiSession:
+    async def log_in(self, server: Program | None = None, isid: bytes = b"") -> IscsiSession:
         """Open a new session through the host's shim, or at ``server``. Raises SessionError."""
         server = server or self.shim
-        isid = b"\x80" + secrets.token_bytes(5)
+        isid = isid or b"\x80" + secrets.token_bytes(5)
         session = await IscsiSession.connect(
             *server.address, server.iqn, self.iqn, isid, TIMEOUT_SECONDS, chap=self.chap
         )

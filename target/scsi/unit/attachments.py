@@ -75,7 +75,7 @@ class Attachments:
     """The attachments of all hosts. Shims and ``pairvol`` itself have none, because they cache no data.
 
     ``on_change`` is called with the LUN and the host of each attachment that has changed. ``on_attached`` is called
-    with them when a session has sent its first command to a LUN.
+    with them when a session has sent its first command to a LUN since its login.
     """
 
     def __init__(self) -> None:
@@ -84,11 +84,15 @@ class Attachments:
         self._luns: dict[int, dict[str, Attachment]] = {}
         self._sessions: dict[ITNexus, set[int]] = {}
         """The logged-in nexuses, each with the LUNs to which it has attached without reading their WWIDs."""
+        self._confirmed: dict[ITNexus, set[int]] = {}
+        """The LUNs to which each nexus has sent a command since this array last saw its session end."""
 
     def restore(self, stored: Iterable[tuple[int, str, Attachment]]) -> None:
         """Load the attachments that were persisted before the array restarted, each with its LUN and host."""
         for lun, host, attachment in stored:
             self._luns.setdefault(lun, {})[host] = attachment
+            for key in attachment.sessions:  # an idle host keeps its disks while the array restarts
+                self._confirmed.setdefault(ITNexus.decode(key), set()).add(lun)
 
     def get(self, lun: int, host: str) -> Attachment | None:
         return self._luns.get(lun, {}).get(host)
@@ -137,6 +141,13 @@ class Attachments:
         """Return the logged-in nexuses that are attached to the LU under its current WWID."""
         return [nexus for nexus in self._list_nexuses(unit) if nexus in self._sessions]
 
+    def list_confirmed_hosts(self, unit: LogicalUnit) -> set[str]:
+        """Return the hosts of :meth:`list_users`, except those that have sent no command since a lost session.
+
+        Linux logs in with the same ISID after a power cut, so the attachment does not prove that it has the disk again.
+        """
+        return {each.initiator_name for each in self.list_users(unit) if unit.lun in self._confirmed.get(each, ())}
+
     def list_lost_users(self, unit: LogicalUnit) -> list[ITNexus]:
         """Like :meth:`list_users`, but return the nexuses that were lost without a logout, and may reconnect."""
         return [nexus for nexus in self._list_nexuses(unit) if nexus not in self._sessions]
@@ -158,6 +169,7 @@ class Attachments:
         another WWID.
         """
         host = nexus.initiator_name
+        self._confirmed.pop(nexus, None)
         was_tracked = self._sessions.pop(nexus, None) is not None
         if not was_tracked or not logged_out:  # after a connection loss, the host keeps its disks
             return
@@ -191,9 +203,13 @@ class Attachments:
         if not self.is_attached(nexus, unit.lun):
             self._attach(nexus, unit)
             unread.add(unit.lun)
-            self.on_attached(unit.lun, nexus.initiator_name)
         if reads_wwid:
             unread.discard(unit.lun)
+
+        confirmed = self._confirmed.setdefault(nexus, set())
+        if unit.lun not in confirmed:
+            confirmed.add(unit.lun)
+            self.on_attached(unit.lun, nexus.initiator_name)
 
     def _record_stale_read(self, host: str, unit: LogicalUnit) -> None:
         attachment = self.get(unit.lun, host)

@@ -23,6 +23,7 @@ from tests.support.quorum_sites import QUORUM_LUN, QuorumSites, quorum_sites, se
 
 DATA_LUN = 1
 LOGS_LUN = 2
+LINUX_ISID = bytes.fromhex("00023d000001")
 GROUP = "--group cluster"
 OTHER_SITE = {"berlin": "paris", "paris": "berlin"}
 NODE2_AT_RISK = "AT RISK: quorum: node2 cannot take over"
@@ -158,6 +159,27 @@ async def test_owner_is_reported_until_it_has_attached_a_new_volume(cluster: Quo
     await until_health(cluster, "paris", "node1 cannot run the service: it has sent no command to logs at berlin")
 
     await scan(owner, LOGS_LUN)
+    await until_health(cluster, "paris", "^HEALTHY")
+
+
+async def test_node_needs_a_new_command_after_its_power_cut_but_not_after_a_restart_of_its_array(
+    cluster: QuorumSites,
+) -> None:
+    await start_owner(cluster)
+    host = await cluster.add_host("node2", "paris", GROUP)
+    await scan(await host.log_in(isid=LINUX_ISID))
+
+    await host.shim.kill()
+    await host.shim.start()
+    session = await host.log_in(isid=LINUX_ISID)
+    await until_health(cluster, "berlin", f"^{NODE2_AT_RISK}: it has sent no command to data at paris")
+    await scan(session)
+    await until_health(cluster, "berlin", "^HEALTHY")
+
+    await cluster.sites.paris.stop()
+    await cluster.sites.paris.start()
+    await until_health(cluster, "paris", f"^{NODE2_AT_RISK}: it is not logged in")
+    await host.log_in(isid=LINUX_ISID)
     await until_health(cluster, "paris", "^HEALTHY")
 
 
