@@ -31,6 +31,7 @@ _CLEAR_REGISTRATIONS = Fix(
     "At one of its hosts",
     "sg_persist --out --register-ignore --param-sark=1 /dev/sdX; sg_persist --out --clear --param-rk=1 /dev/sdX",
 )
+_RESCAN = "iscsiadm -m session --rescan"
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,7 +201,7 @@ def _describe_missing_site(disk: VolumeView, name: str) -> _Obstacle:
 
 def _check_access(cluster: _Cluster, node: _Node) -> Iterator[_Obstacle]:
     host = node.host
-    if host.luns is None or not host.needs_shim:
+    if host.luns is None:
         return
 
     replicas = (view.get_replica(node.site) for view, _ in cluster.volumes)
@@ -211,9 +212,6 @@ def _check_access(cluster: _Cluster, node: _Node) -> Iterator[_Obstacle]:
 
 def _check_use(cluster: _Cluster, node: _Node) -> Iterator[_Obstacle]:
     """Yield an obstacle if the node has not attached each data volume at its own site, to which a win moves them."""
-    if not node.host.needs_shim:
-        return
-
     replicas = (view.get_replica(node.site) for view, _ in cluster.volumes)
     if unused := [each.name for each in replicas if each is not None and each.lun in node.host.unused_luns]:
         reason = f"it has sent no command to {list_names(unused)} at {node.site}"
@@ -257,6 +255,8 @@ def _describe_setup(node: _Node, reason: str, *, is_finding: bool) -> _Obstacle:
 def _suggest_setup(node: _Node, volumes: Sequence[str] = ()) -> Fix:
     """Return the line that gives the node ``volumes``, and runs its setup script."""
     name = node.host.name
+    if not node.host.needs_shim:  # only a hand-written access rule lacks that, and its host has no script
+        return Fix(f"Correct the access rule or the login of {shorten_name(name)}, and run there", _RESCAN)
     return Fix(f"To set up {shorten_name(name)}, with its address as HOST", format_setup_line(name, volumes))
 
 

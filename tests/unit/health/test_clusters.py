@@ -1,6 +1,7 @@
 """The nodes of a cluster, in the states that ``test_quorum_health.py`` does not reach with real processes."""
 
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -24,11 +25,13 @@ def describe_host(name: str, *, is_near: bool) -> QuorumHost:
     return QuorumHost(name, is_near, needs_shim=True, is_shim_connected=is_near, is_logged_in=True, is_relayed=is_near)
 
 
-def evaluate(disk: PairStatus, data: PairStatus, now: float = 0.0, unfenced: tuple[UnfencedHost, ...] = ()) -> Health:
-    """Return the health at berlin, with all nodes running."""
+def evaluate(
+    disk: PairStatus, data: PairStatus, now: float = 0.0, unfenced: tuple[UnfencedHost, ...] = (), **of_hosts: Any
+) -> Health:
+    """Return the health at berlin, with all nodes running. ``of_hosts`` replaces fields of each QuorumHost."""
 
     def list_volumes(site: str) -> tuple[VolumeFacts, ...]:
-        hosts = tuple(describe_host(name, is_near=home == site) for name, home in HOMES.items())
+        hosts = tuple(replace(describe_host(name, is_near=home == site), **of_hosts) for name, home in HOMES.items())
         volumes = []
         for lun, status in enumerate((disk, data)):
             service = Service[status.host_service.name] if site == "berlin" else Service.READ_WRITE
@@ -53,6 +56,16 @@ def disconnect(status: PairStatus, service: HostService) -> PairStatus:
 def test_host_in_the_report_of_release_0_5_has_no_unused_lun_and_no_old_secret() -> None:
     host = QuorumHost.decode(b'{"name": "iqn.a:node2", "needs_shim": true, "is_logged_in": true}')
     assert not host.unused_luns and not host.has_old_secret
+
+
+@pytest.mark.parametrize(
+    ("fields", "reason"),
+    [({"unused_luns": (1,)}, "it has sent no command to data"), ({"luns": (0,)}, "it has no access to data")],
+)
+def test_node_of_a_hand_written_rule_without_shim_needs_each_volume_too(fields: dict[str, Any], reason: str) -> None:
+    health = evaluate(DISK, DATA, needs_shim=False, **fields)
+    assert [each.startswith(reason) for each in list_reasons(health)] == [True] * len(HOMES)
+    assert {fix.command for each in health.findings for fix in each.fixes} == {"iscsiadm -m session --rescan"}
 
 
 def test_copy_of_a_data_volume_blocks_only_the_nodes_of_the_secondary_site() -> None:
