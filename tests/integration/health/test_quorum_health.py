@@ -224,6 +224,20 @@ async def test_volume_leaves_a_running_cluster_only_with_a_confirmation(cluster:
     await cluster.run("volume set data --group store")
 
 
+async def test_cluster_on_an_active_active_quorum_disk_runs_while_that_is_reserved(tmp_path: Path) -> None:
+    async with quorum_sites(tmp_path, has_witness=True) as cluster:
+        await cluster.run("volume add both 1M --quorum --active-active --group shop --lun 5")
+        await cluster.run("volume add data 1M --group shop")
+        host = await cluster.add_host("node1", "paris", "--volume quorum --group shop")
+        owner = await host.log_in(cluster.sites.paris)
+        assert await send(owner, RESERVE_6, lun=5) == ScsiStatus.GOOD
+        for site in OTHER_SITE:
+            assert "--accept host_disk:shop/data" in await refuse(cluster, site, "volume set data --group store")
+
+        assert await send(owner, RELEASE_6, lun=5) == ScsiStatus.GOOD
+        await cluster.run("volume set data --group store", "paris")
+
+
 async def test_standby_that_would_lose_during_a_resync_is_reported(cluster: QuorumSites) -> None:
     owner = await start_owner(cluster)
     standby = await scan(await (await cluster.add_host("node2", "paris", GROUP)).log_in())
