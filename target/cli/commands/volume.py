@@ -62,7 +62,7 @@ _IDENTITY_ADVICE = dict.fromkeys(
     ("--vendor", "--product", "--serial"), "--identity for a migrated disk, or pairvol serve --volume for a test disk"
 )
 _ADD_EPILOG = """\
---quorum and --auto-failover need two sites, and imply --active-passive unless you give another mode.
+--quorum, --auto-failover and --fence need two sites, and imply --active-passive unless you give another mode.
 A volume without a mode takes that of an existing --group. Otherwise a single site adds a local volume, and joined sites
 require --active-active, --active-passive or --local, unless the volume is --write-protected, which implies --local.
 An existing local volume of that name is replicated, and keeps its data. An interrupted command completes by itself.

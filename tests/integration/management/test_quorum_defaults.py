@@ -66,6 +66,7 @@ async def test_api_request_without_a_mode_follows_the_rule_of_the_command_line(t
         assert not (await add(name="quorum", quorum=True, group="shop"))["is_changed"]
         assert (await add(name="db", group="shop"))["mode"] == "active/passive"
         assert (await add(name="app", fence="auto"))["mode"] == "active/passive"
+        assert (await add(name="web", fence="data"))["mode"] == "active/passive"
 
         # A repetition does not replicate a local volume.
         await add(name="spare", quorum=True, mode="local")
