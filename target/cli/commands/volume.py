@@ -70,7 +70,7 @@ An active/passive volume inherits automatic failover or the fence level from its
 automatic failover if it starts with a quorum disk, and otherwise the fence level never.
 
 Each site creates the store in its default place, which pairvol site set --store chooses. For a particular file or
-device at the other site, first add the volume there with --file.
+device at the other site, first add the volume there with --file and --local.
 
 examples:
   pairvol volume add db 100G --active-active --group shop
