@@ -14,6 +14,7 @@ from storage_model.errors import UserError
 from storage_model.formats import to_json_value
 from storage_model.nexus import ITNexus
 from storage_model.pair.timeouts import STOP_FLUSH_TIMEOUT_SECONDS
+from storage_model.process.listening_sockets import ListeningSockets, probe_addresses
 from storage_model.process.locations import ISCSI_SOCKET
 from target.api.array_report import ArrayReport
 from target.api.health_report import Health
@@ -37,7 +38,6 @@ from target.iscsi.access import AccessControl
 from target.iscsi.events import TargetDescription
 from target.iscsi.portal import IscsiPortal
 from target.iscsi.portal_hooks import PortalHooks
-from target.network.listening_sockets import ListeningSockets, probe_addresses
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.link.rpc import RpcConnection, RpcHandler, reject_call
 from target.replication.replica import local_disk

@@ -18,6 +18,7 @@ from storage_model.pair.timeouts import (
     ROLLBACK_LINK_WAIT_SECONDS,
     WRITE_INTENT_PERIOD_SECONDS,
 )
+from storage_model.process.listening_sockets import ListeningSockets, Purpose
 from storage_model.process.version import VERSION
 from storage_model.protocol.hello_frames import (
     VERSIONS,
@@ -32,7 +33,6 @@ from target.api.site_facts import GreetingFacts
 from target.array.peer_fact import PeerFact
 from target.array.shared_target import SharedTarget
 from target.configuration.remote_copy import RemoteCopyConfig
-from target.network.listening_sockets import ListeningSockets, Purpose
 from target.replication.control.alua_sync import AluaSync
 from target.replication.control.control import PairControl
 from target.replication.control.first_contact import FirstContact, Hold

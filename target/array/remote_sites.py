@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
+from storage_model.process.listening_sockets import ListeningSockets
 from target.api.schedule_status import ScheduleStatus
 from target.api.site_facts import CatalogProblem, Conflict, VaultFacts
 from target.array.volumes import ServedVolumes
@@ -14,7 +15,6 @@ from target.catalog.catalog import Catalog
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.rules import SiteInventory, find_conflicts
 from target.configuration.witness import WitnessConfig
-from target.network.listening_sockets import ListeningSockets
 from target.replication.link.rpc import RpcHandler
 from target.replication.link.tls import LinkTls
 from target.replication.witness.store import NoWitness, ReplaceableWitness, WitnessClient

@@ -5,11 +5,11 @@ from collections.abc import Iterator
 
 from storage_model.options.address import Address, describe_loopback_name
 from storage_model.process.host_name import get_host_name
+from storage_model.process.listening_sockets import ListeningSockets, Purpose, describe_listen_error
 from storage_model.shell import format_command
 from target.api.site_facts import UnavailableAddress
 from target.configuration.config import ArrayConfig
 from target.configuration.site_record import Setup
-from target.network.listening_sockets import ListeningSockets, Purpose, describe_listen_error
 from target.runtime.machine_identity import is_this_machine
 
 _PLACEHOLDER = "ADDRESS"

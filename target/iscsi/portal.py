@@ -13,6 +13,7 @@ from storage_model.nexus import ITNexus
 from storage_model.options.address import Address, split_address
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
 from storage_model.process.input_throttle import InputThrottle
+from storage_model.process.listening_sockets import ListeningSocket, ListeningSockets, Purpose
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
 from storage_model.process.tcp import close_server
 from storage_model.protocol.pair_cdb import is_host_name, is_shim_name
@@ -28,7 +29,6 @@ from target.iscsi.session_losses import LIKELY_CAUSES, SessionLosses
 from target.iscsi.trace_output import Trace
 from target.iscsi.tracing import TracedConnection
 from target.iscsi.transport import PortalConnection, ReceiveBuffers, socket_address
-from target.network.listening_sockets import ListeningSocket, ListeningSockets, Purpose
 from target.network.unix_socket import bind_private_socket, find_peer_user, remove_socket
 from target.runtime.background_tasks import RunningTasks
 from target.scsi.unit.lun_mask import LunMask, Role

@@ -18,10 +18,10 @@ from typing import cast
 from storage_model.options.address import Address
 from storage_model.process.connection_limits import EvictingPool
 from storage_model.process.input_throttle import InputThrottle, lift_throttle
+from storage_model.process.listening_sockets import ListeningSocket, ListeningSockets, Purpose
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimitedLog
 from storage_model.process.tcp import HTTP_CONNECTION_LIMITS, close_server
 from target.network.dialer import describe_network_error
-from target.network.listening_sockets import ListeningSocket, ListeningSockets, Purpose
 from target.runtime.background_tasks import RunningTasks
 
 log = logging.getLogger("pairvol.network")

@@ -141,7 +141,7 @@ MUTANTS = [
     ),
     Mutant(
         "missing-address-is-not-retried",
-        "target/network/listening_sockets.py",
+        "storage_model/process/listening_sockets.py",
         "RETRY_SECONDS = 1.0",
         "RETRY_SECONDS = 1e6",
         "harmless-missing-address/one-site/file/at-once",

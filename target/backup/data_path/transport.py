@@ -25,6 +25,7 @@ from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.options.token import VaultToken
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.process.listening_sockets import ListeningSockets, Purpose
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimitedLog
 from storage_model.snapshot import BATCH_REGIONS
 from storage_model.volume import VolumeError
@@ -34,7 +35,6 @@ from target.api.protocol import Failure
 from target.backup.model.protocol import HASH, LIST, READ, SCAN, VERIFY, WRITE, Done, VaultAccess
 from target.network.dialer import CONNECT_TIMEOUT_SECONDS, WrongServer, describe_network_error, dial
 from target.network.listener import Client, Listener
-from target.network.listening_sockets import ListeningSockets, Purpose
 
 log = logging.getLogger("pairvol.backup")
 

@@ -205,7 +205,7 @@ def _load_setup(state_dir: Path) -> "Setup":
 
 def _check_ports_are_free() -> None:
     """Raise UserError if another program, such as another iSCSI target, has a port. The service would wait for it."""
-    from target.network.listening_sockets import probe_addresses  # slow to import
+    from storage_model.process.listening_sockets import probe_addresses  # slow to import
 
     setup = _load_setup(ARRAY_SERVICE.state_dir)
     for address in (*map(setup.localize, setup.portals), setup.local_link_address):

@@ -19,6 +19,7 @@ from storage_model.options.address import Address, format_address, is_loopback
 from storage_model.options.secret import Secret, has_token
 from storage_model.options.sizes import parse_size
 from storage_model.process.input_throttle import lift_throttle
+from storage_model.process.listening_sockets import describe_listen_error
 from storage_model.process.tcp import listen
 from storage_model.requests import RequestKind
 from storage_model.volume import VolumeError
@@ -31,7 +32,6 @@ from target.emulator.device_profiles.files import SHIPPED
 from target.emulator.faults.injector import SetFault
 from target.emulator.faults.syntax import parse_faults, parse_seconds
 from target.iscsi.request_history import RequestRecord
-from target.network.listening_sockets import describe_listen_error
 from target.network.web_runner import WebRunner
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]

@@ -8,6 +8,7 @@ from pathlib import Path
 from storage_model.errors import UserError
 from storage_model.formats import Request
 from storage_model.options.address import Address, is_wildcard_address, split_address
+from storage_model.process.listening_sockets import Purpose
 from target.api.commands.configuration import (
     CONFIG_SHOW,
     PORTAL_SET,
@@ -37,7 +38,6 @@ from target.management.commands.listener_probe import probe_listener
 from target.management.execution.context import Context, handles
 from target.management.setup.default_store import check_default_store, parse_default_store
 from target.management.setup.site_directory import SiteDirectory
-from target.network.listening_sockets import Purpose
 from target.volumes.store_access import access_store
 
 

@@ -17,6 +17,7 @@ from dataclasses import replace
 from storage_model.errors import UserError
 from storage_model.formats import Request
 from storage_model.options.address import Address, is_wildcard_address, split_address
+from storage_model.process.listening_sockets import Purpose
 from storage_model.shell import format_command
 from target.api.commands.link import (
     LINK_MOVE,
@@ -39,7 +40,6 @@ from target.management.execution.context import (
     step,
 )
 from target.management.setup.site_directory import check_is_local
-from target.network.listening_sockets import Purpose
 
 log = logging.getLogger("pairvol.management")
 

@@ -28,6 +28,7 @@ from storage_model.pair.timeouts import (
     RECONNECT_GRACE_SECONDS,
 )
 from storage_model.process.input_throttle import InputThrottle
+from storage_model.process.listening_sockets import ListeningSocket, ListeningSockets, Purpose
 from storage_model.process.tcp import connect
 from storage_model.protocol.hello_frames import (
     ACTIVE_ACTIVE_FEATURE,
@@ -40,7 +41,6 @@ from storage_model.protocol.link_frames import MAX_READ_LENGTH, Answer, Frame, F
 from storage_model.release import Release
 from storage_model.site_names import SiteNames
 from storage_model.volume import VolumeError
-from target.network.listening_sockets import ListeningSocket, ListeningSockets, Purpose
 from target.replication.link.connection import (
     MAX_INFLIGHT_READS,
     RECEIVE_BUFFER_BYTES,

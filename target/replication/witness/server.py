@@ -20,10 +20,10 @@ from storage_model.errors import UserError
 from storage_model.event_marks import STEP
 from storage_model.formats import decode_json, encode_json
 from storage_model.options.address import Address
+from storage_model.process.listening_sockets import Purpose
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
 from target.network.http import HttpError, HttpServerStream
 from target.network.listener import Client, Listener
-from target.network.listening_sockets import Purpose
 from target.replication.witness.key_file import KeyDatabase
 from target.replication.witness.transactions import Code, Document, RequestError, execute
 

@@ -10,10 +10,10 @@ from unittest.mock import patch
 import pytest
 
 from storage_model.pair.timeouts import NO_HOST_DELAY_SECONDS, STOP_ESTIMATE_SECONDS, STOP_LINK_WAIT_SECONDS
+from storage_model.process.listening_sockets import Purpose
 from target.api.health_report import Kind
 from target.health.monitor import SECOND_LOGIN_SECONDS
 from target.health.write_watch import REJECTION_SECONDS
-from target.network.listening_sockets import Purpose
 from target.replication.control.group import PairGroup
 from target.replication.failover import handover_queue, planned_stop
 from target.replication.failover.monitor import FailoverMonitor

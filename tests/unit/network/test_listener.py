@@ -11,12 +11,12 @@ import pytest
 
 from storage_model.options.address import Address
 from storage_model.options.token import certificate_fingerprint
+from storage_model.process.listening_sockets import Purpose
 from storage_model.process.tcp import HTTP_CONNECTION_LIMITS
 from target.network import dialer, listener
 from target.network.certificates import generate_service_certificate
 from target.network.dialer import Dialed, WrongServer, dial
 from target.network.listener import Client, Listener
-from target.network.listening_sockets import Purpose
 from target.network.tls import create_context
 from target.testing.harness.waiting import wait_until
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from storage_model.errors import ErrorCode, UserError
 from storage_model.event_marks import STEP
 from storage_model.formats import decode_json, encode_json
+from storage_model.process.listening_sockets import Purpose
 from target.api.progress import Progress
 from target.api.protocol import (
     HTTP_STATUSES,
@@ -35,7 +36,6 @@ from target.management.services.api.openapi import encode_openapi
 from target.management.services.command_service import Caller, ManagementService, RunningCommand
 from target.network.http import HttpError, HttpServerStream, RequestHead
 from target.network.listener import Client, Listener
-from target.network.listening_sockets import Purpose
 from target.network.tls import create_context
 from target.network.unix_socket import bind_private_socket, find_peer_user, remove_socket
 

@@ -14,6 +14,7 @@ from aiohttp import web
 from storage_model.errors import UserError
 from storage_model.options.address import Address, is_loopback, split_address
 from storage_model.options.secret import Secret, has_token
+from storage_model.process.listening_sockets import ListeningSocket, Purpose
 from target.api.commands.events import Event
 from target.array.array import Array
 from target.array.report import enable_statistics
@@ -22,7 +23,6 @@ from target.events.summary import summarize
 from target.management.commands.status_document import build_status
 from target.management.services.web import load_history
 from target.management.services.web.metrics import render_metrics
-from target.network.listening_sockets import ListeningSocket, Purpose
 from target.network.web_runner import WebRunner
 from target.runtime.background_tasks import BackgroundTasks
 from target.scsi.unit.io_statistics import IoStatistics

@@ -14,6 +14,7 @@ from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.options.token import VaultToken, certificate_fingerprint
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.process.listening_sockets import ListeningSockets
 from storage_model.process.tcp import HTTP_CONNECTION_LIMITS
 from storage_model.snapshot import BATCH_REGIONS
 from target.backup.data_path import transport
@@ -22,7 +23,6 @@ from target.backup.model.protocol import COMMIT, LIST, READ, ListRequest, PointR
 from target.emulator.faults.proxy import LinkProxy
 from target.network import listener as shared_listener
 from target.network.certificates import generate_service_certificate
-from target.network.listening_sockets import ListeningSockets
 from target.network.tls import create_context
 from target.testing.harness.processes import free_port
 from tests.support.vault_bench import VaultBench

@@ -7,6 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from storage_model.options.address import Address
+from storage_model.process.listening_sockets import ListeningSockets
 from storage_model.protocol.hello_frames import Hello, PairsUpdate
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.site_names import SiteNames
@@ -14,7 +15,6 @@ from storage_model.volume import MediumFailure
 from target.array.peer import Peer
 from target.array.shared_target import SharedTarget
 from target.configuration.remote_copy import RemoteCopyConfig
-from target.network.listening_sockets import ListeningSockets
 from target.replication.link.rpc import reject_call
 from target.replication.witness.store import NoWitness
 from target.scsi.unit.alua import TargetPortGroups

@@ -9,9 +9,9 @@ from contextlib import closing
 import pytest
 
 from storage_model.options.address import Address
-from target.network import listening_sockets
+from storage_model.process import listening_sockets
+from storage_model.process.listening_sockets import ListeningSocket, ListeningSockets, Purpose
 from target.network.listener import Client, Listener
-from target.network.listening_sockets import ListeningSocket, ListeningSockets, Purpose
 from target.testing.harness.waiting import wait_until
 from tests.support.name_server import NAME, NameServer, serve_name
 
