@@ -12,7 +12,7 @@ from initiator_shim.arbitration import Decision, arbitrate, describe_decision, w
 from initiator_shim.config import TraceLevel
 from initiator_shim.control_session import ControlSession
 from initiator_shim.initiator.session_errors import SessionError
-from initiator_shim.initiator.transport import describe_os_error, parse_redirection
+from initiator_shim.initiator.transport import parse_redirection
 from initiator_shim.relay.connection import RelayedConnection
 from initiator_shim.relay.relay import ArbitrationNeeded, Event, LoginStarted, Redirected, ReserveRefused, ResetSent
 from initiator_shim.relay.splice import SplicePipe
@@ -23,8 +23,8 @@ from storage_model.nexus import ITNexus, normalise_name, shorten_name
 from storage_model.options.address import Address
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
 from storage_model.process.input_throttle import InputThrottle
+from storage_model.process.listening_sockets import ListeningSocket, Purpose, describe_listen_error
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
-from storage_model.process.tcp import close_server, listen
 from storage_model.protocol.pair_cdb import is_host_name
 
 # Each host connection also needs a socket to the array. Together they stay below the usual limit of 1024 file
@@ -111,7 +111,7 @@ class ShimPortal:
 
         self.receive_buffer = memoryview(bytearray(RECEIVE_BUFFER_BYTES))  # shared by all connections
         self._splice_pipe: SplicePipe | None = None
-        self._server: asyncio.Server | None = None
+        self._socket: ListeningSocket | None = None
         self._is_stopping = False
         self._connections: set[RelayedConnection] = set()
         self._limits: ConnectionLimits[RelayedConnection] = ConnectionLimits(
@@ -132,18 +132,19 @@ class ShimPortal:
 
     async def listen(self, address: Address, option: str = "--listen") -> Address:
         """Start accepting connections, and return the bound address. Raises UserError, which names ``option``."""
-        try:
-            self._server = await listen(self._accept, address.host, address.port)
-        except OSError as error:
-            raise UserError(f"{option} {address}: {describe_os_error(error)}", fix=fix_for_listening(error)) from None
-        host, port = self._server.sockets[0].getsockname()[:2]
-        return Address(host, port)
+        self._socket = ListeningSocket(Purpose.SHIM, address, self._accept)
+        await self._socket.accept()
+        if error := await self._socket.try_bind():
+            raise UserError(f"{option} {address}: {describe_listen_error(error)}", fix=fix_for_listening(error))
+
+        self._socket.follow()
+        return self._socket.bound[0]
 
     async def stop(self) -> None:
         """Close every connection, then wait a bounded time for running arbitrations to withdraw their claims."""
         self._is_stopping = True
-        if self._server is not None:
-            close_server(self._server)
+        if self._socket is not None:
+            self._socket.close()
         self._withdrawals.clear()
         for connection in list(self._connections):
             connection.close("shutting down")

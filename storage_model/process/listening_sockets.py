@@ -1,4 +1,4 @@
-"""The listening TCP sockets of an array, which wait for an address that is not available. [IO]
+"""Listening TCP sockets, which follow a name and wait for an address that is not available. [IO]
 
 An adapter can fail, a name server can start late, and a machine can boot with another address. The array must run
 nevertheless: hosts may have other paths, and the command that sets a new address needs a running array. A socket that
@@ -41,6 +41,7 @@ class Purpose(StrEnum):
     WEB = "web UI address"
     VAULT = "vault address"
     WITNESS = "witness address"
+    SHIM = "shim address"
 
 
 class ListeningSocket:

@@ -5,9 +5,11 @@ import errno
 import socket
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
 
+from initiator_shim.portal import ShimPortal
 from storage_model.options.address import Address
 from storage_model.process import listening_sockets
 from storage_model.process.listening_sockets import ListeningSocket, ListeningSockets, Purpose
@@ -85,6 +87,16 @@ async def test_witness_accepts_connections_at_the_new_address(name_server: NameS
         await wait_until(lambda: is_accepting(NEW, unused_tcp_port), what="the new address")
     finally:
         await listener.stop()
+
+
+async def test_shim_accepts_connections_at_the_new_address(name_server: NameServer, unused_tcp_port: int) -> None:
+    shim = ShimPortal(Address(OLD, 1), 1.0, {}, Mock())
+    await shim.listen(Address(NAME, unused_tcp_port))
+    try:
+        name_server.addresses = [NEW]
+        await wait_until(lambda: is_accepting(NEW, unused_tcp_port), what="the new address")
+    finally:
+        await shim.stop()
 
 
 @pytest.mark.parametrize("reply", [[], [FOREIGN], [LOOPBACK]], ids=["none", "another machine", "loopback"])
