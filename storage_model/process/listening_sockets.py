@@ -241,6 +241,22 @@ async def probe_addresses(addresses: Sequence[Address]) -> bool:
     return not errors
 
 
+def open_probe(address: Address) -> socket.socket:
+    """Listen at the first address of a name that this machine has, as a check. Blocks. Raises OSError or UnicodeError.
+
+    Like a ListeningSocket, it skips a missing address, and accepts no loopback address in place of another.
+    """
+    found = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)
+    for_network = [each for each in found if not is_loopback(str(each[-1][0]))]
+    for family, *_, resolved in for_network or found:
+        try:
+            return socket.create_server(resolved, family=family)
+        except OSError as error:
+            if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
+                raise
+    raise OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
+
+
 def describe_listen_error(error: OSError) -> str:
     """Return the cause without the address, which asyncio's message repeats."""
     if _is_missing_address(error):

@@ -9,6 +9,7 @@ from urllib.parse import parse_qs, urlsplit
 
 from storage_model.errors import UserError, fix_for_listening
 from storage_model.options.address import Address, is_wildcard_address
+from storage_model.process.listening_sockets import open_probe
 from storage_model.process.tcp import connect
 from target.management.setup.site_directory import check_is_local
 
@@ -25,8 +26,7 @@ def _probe(option: str, address: Address, replaced: Collection[Address]) -> None
     check_is_local(address.host, option)
     try:
         if not any(_overlaps(address, each) for each in replaced):
-            family, _, _, _, resolved = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)[0]
-            socket.create_server(resolved, family=family).close()
+            open_probe(address).close()
     except OSError as error:
         if error.errno in (errno.EADDRINUSE, errno.EACCES):
             problem = f"{option} {address}: cannot listen: {os.strerror(error.errno)}"

@@ -1,10 +1,8 @@
 """The state directory of a site that ``pairvol init`` or ``pairvol join`` has set up. [IO]"""
 
-import errno
 import fcntl
 import os
 import secrets
-import socket
 import ssl
 import time
 from collections.abc import Iterator
@@ -18,6 +16,7 @@ from storage_model.errors import UserError
 from storage_model.formats import Stored, encode_json
 from storage_model.options.address import Address, is_loopback
 from storage_model.options.token import LIFETIME_SECONDS, SECRET_BYTES, JoinToken, certificate_fingerprint
+from storage_model.process.listening_sockets import describe_listen_error, open_probe
 from storage_model.process.locations import LOCK_FILE
 from target.configuration.derivation import WEB_PASSWORD
 from target.configuration.site_record import Setup
@@ -146,13 +145,11 @@ def is_certificate_for(certificate: str, serial: str) -> bool:
 def check_is_local(host: str, option: str = "--address") -> None:
     """Raise UserError unless this machine can listen on ``host``."""
     try:
-        family, kind, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
-        with socket.socket(family, kind) as probe:
-            probe.bind(address)
+        open_probe(Address(host, 0)).close()
     except UnicodeError:
         raise UserError(f"{option} {host}: not an address", fix="give an address that ip address shows") from None
     except OSError as error:
-        reason = "not an address of this machine" if error.errno == errno.EADDRNOTAVAIL else error.strerror
+        reason = describe_listen_error(error)
         raise UserError(f"{option} {host}: {reason}", fix="give an address that ip address shows") from None
 
 

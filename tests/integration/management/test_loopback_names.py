@@ -61,3 +61,13 @@ async def test_health_reports_the_name_only_if_the_peer_is_another_machine(
     with closing(await sockets.open(Purpose.PORTAL, setup.portals[0], asyncio.Protocol)):
         found = [PROBLEM in each.problem for each in list_unavailable_addresses(sockets, config)]
     assert found == ([True] if is_reported else [])
+
+
+@pytest.mark.parametrize(("second", "status"), [("127.0.0.2", 0), ("127.0.1.1", 2)], ids=["network", "loopback"])
+def test_setup_skips_an_address_that_the_machine_lacks_unless_only_loopback_remains(
+    second: str, status: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("storage_model.process.listening_sockets.is_loopback", lambda host: host == "127.0.1.1")
+    with serve_name() as server:
+        server.addresses = ["2001:db8::1", second]
+        assert main(["init", "berlin", f"--state-dir={tmp_path / 'state'}", "--address", NAME]) == status
