@@ -15,7 +15,7 @@ from storage_model.disk_identity import MIGRATED_PREFIX
 from storage_model.errors import ErrorCode, UserError, suggest_name
 from storage_model.formats import Message, Request
 from storage_model.nexus import is_full_name, normalise_name
-from storage_model.options.address import peer_address, split_address
+from storage_model.options.address import Address, peer_address, split_address
 from storage_model.options.secret import check_new_secret, make_secret
 from storage_model.options.token import ShimToken
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name, name_shim
@@ -64,6 +64,8 @@ class _SiteFacts(Message, frozen=True):
     paths: HostPaths
     rule_count: int
     logged_in: tuple[str, ...]
+    portal_name: str = ""
+    """The host of the first portal as it is configured, which may be a name. "" if the portal is not bound there."""
 
     @property
     def serial(self) -> str:
@@ -123,7 +125,14 @@ async def inspect_site(context: Context, request: _HostRequest) -> _SiteFacts:
     )
 
     paths = HostPaths(context.site, config.iqn, list_portals(context.array), volumes, request.name in logged_in)
-    return _SiteFacts(context.array.remote.inventory, paths, len(config.access), logged_in)
+    portal_name = _find_portal_name(context, paths)
+    return _SiteFacts(context.array.remote.inventory, paths, len(config.access), logged_in, portal_name)
+
+
+def _find_portal_name(context: Context, paths: HostPaths) -> str:
+    """Return the configured host of the socket that is bound to the first portal of ``paths``, or ""."""
+    first = {split_address(portal.address) for portal in paths.portals[:1]}
+    return next((each.address.host for each in context.array.sockets if first.intersection(each.bound)), "")
 
 
 @step("host.check", is_read_only=True)
@@ -368,8 +377,10 @@ def _select_paths(catalog: Catalog, host: Host, site: _SiteFacts) -> HostPaths:
     return replace(site.paths, volumes=tuple(each for each in site.paths.volumes if each.name in granted))
 
 
-def _plan_shim(context: Context, name: str, host: Host, paths: Mapping[str, HostPaths]) -> HostShim | None:
-    """Return the shim that the host needs, if any. ``paths`` has the connected sites by serial. Raises UserError."""
+def _plan_shim(
+    context: Context, name: str, host: Host, sites: Sequence[_SiteFacts], paths: Mapping[str, HostPaths]
+) -> HostShim | None:
+    """Return the shim that the host needs, if any. ``paths`` has those of ``sites`` by serial. Raises UserError."""
     disks = [volume.name for site in paths.values() for volume in site.volumes if volume.needs_shim]
     if not disks or host.is_read_only:
         return None
@@ -378,11 +389,15 @@ def _plan_shim(context: Context, name: str, host: Host, paths: Mapping[str, Host
             f"volume {disks[0]} is a quorum disk, which the host reserves through a shim at its own site",
             fix=format_command("add --near {} or --near {}", context.site, context.array.config.peer_site_name),
         )
-    if (site := paths.get(host.near)) is None:
+    if (near := next((each for each in sites if each.serial == host.near), None)) is None:
         return None
+
+    # With a name, the shim can try each address of its array, and follow a change.
+    portal = split_address(near.paths.portals[0].address)
+    array = Address(near.portal_name or portal.host, portal.port)
     accounts = tuple((each.user, each.secret) for each in (host.chap, host.mutual) if each is not None)
-    token = ShimToken(name, split_address(site.portals[0].address), site.target, accounts)
-    return HostShim(token.encode(), site.site)
+    token = ShimToken(name, array, near.paths.target, accounts)
+    return HostShim(token.encode(), near.paths.site)
 
 
 def _loses_shim(catalog: Catalog, before: Host, host: Host, sites: Sequence[_SiteFacts]) -> bool:
@@ -407,7 +422,7 @@ async def add_host(context: Context, request: HostAddRequest) -> HostAddResult:
         added = frozenset(_select_volumes(context, sites, request.volumes, request.groups))
         host = replace(host, mappings=host.mappings | added)
         paths = {site.serial: _select_paths(catalog, host, site) for site in sites}
-        shim = _plan_shim(context, name, host, paths)
+        shim = _plan_shim(context, name, host, sites, paths)
 
         # A site without access rules admits every initiator. Its first rule would lock out the others that are logged
         # in (the bystanders), so they get rules too.
