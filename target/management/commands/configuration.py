@@ -8,6 +8,7 @@ from pathlib import Path
 from storage_model.errors import UserError
 from storage_model.formats import Request
 from storage_model.options.address import Address, is_wildcard_address, split_address
+from storage_model.process.host_name import get_host_name
 from storage_model.process.listening_sockets import Purpose
 from target.api.commands.configuration import (
     CONFIG_SHOW,
@@ -148,7 +149,7 @@ def _accepts(listener: Address, address: Address) -> bool:
     """Return True if a socket that listens at ``listener`` accepts connections to ``address``."""
     is_same_family = (":" in listener.host) == (":" in address.host)
     is_any_host = is_same_family and is_wildcard_address(listener.host)
-    return listener.port == address.port and (is_any_host or listener.host == address.host)
+    return listener.port == address.port and (is_any_host or address.host in get_host_name(listener.host).poll())
 
 
 async def _probe_portals(context: Context, old: Setup, new: Setup) -> None:

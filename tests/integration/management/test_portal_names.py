@@ -1,11 +1,12 @@
 """The commands treat a portal that is configured by name like one that is configured by address."""
 
+from contextlib import closing
 from pathlib import Path
 
-from scripts.harness.managed_sites import ManagedSites
+from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.options.address import Address
 from storage_model.options.token import ShimToken
-from target.testing.harness.processes import free_port
+from target.testing.harness.processes import free_port, running
 
 HOST = "iqn.2026-11.org.example:node2"
 
@@ -19,3 +20,13 @@ async def test_shim_token_has_the_name_of_the_portal_and_not_one_of_its_addresse
         for site in (sites.berlin, sites.paris):
             added = await site.manage("host add", name=HOST, near="paris", volumes=["quorum"])
             assert ShimToken.decode(added["shim"]["token"]).array == portal
+
+
+async def test_removal_of_a_named_portal_that_a_host_uses_needs_a_confirmation(tmp_path: Path) -> None:
+    site = ManagedSite(tmp_path, "berlin", host="localhost")
+    site.init()
+    async with running(site):
+        await site.manage("host add", name=HOST, chap=False)
+        with closing(await site.connect(HOST)):
+            result = await site.cli("site", "set", "--portal", f"localhost:{free_port()}")
+    assert result.status == 2 and f"{HOST}, which is logged in at localhost:" in result.error
