@@ -36,9 +36,10 @@ def list_unavailable_addresses(sockets: ListeningSockets, config: ArrayConfig) -
 
 
 def _list_loopback_names(sockets: ListeningSockets, setup: Setup) -> Iterator[UnavailableAddress]:
-    """Yield each socket at which the site's own name leads only to loopback, although the peer is another machine."""
+    """Yield each socket whose name leads only to loopback, although the peer is another machine."""
     for each in sockets:
-        if setup.peer is None or each.address.host != setup.local_link_address.host:
+        is_for_others = each.purpose is Purpose.PORTAL or each.address.host == setup.local_link_address.host
+        if setup.peer is None or not is_for_others:
             continue
         problem = describe_loopback_name(each.address.host, [bound.host for bound in each.bound])
         if problem and _is_another_machine(setup.peer.address.host):

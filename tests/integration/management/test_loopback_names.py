@@ -48,17 +48,18 @@ def test_setup_warns_only_about_a_listener_that_is_on_loopback_by_accident(
     ("own", "peer", "is_reported"),
     [(NAME, "198.51.100.2", True), (NAME, "127.0.0.2", False), ("localhost", "198.51.100.2", False)],
 )
-async def test_health_reports_the_name_only_if_the_peer_is_another_machine(
-    own: str, peer: str, is_reported: bool, tmp_path: Path
+@pytest.mark.parametrize("link", [NAME, "127.0.0.1"])
+async def test_health_reports_the_name_of_a_portal_only_if_the_peer_is_another_machine(
+    link: str, own: str, peer: str, is_reported: bool, tmp_path: Path
 ) -> None:
-    site = ManagedSite(tmp_path, "berlin", host=own)
+    site = ManagedSite(tmp_path, "berlin", host=link)
     site.init()
     setup = SiteFiles(site.state).load_record().setup
     assert setup is not None
     config = Mock(setup=replace(setup, peer=PeerRecord("paris", Address(peer, 3262), ())))
 
     sockets = ListeningSockets()
-    with closing(await sockets.open(Purpose.PORTAL, setup.portals[0], asyncio.Protocol)):
+    with closing(await sockets.open(Purpose.PORTAL, Address(own, 0), asyncio.Protocol)):
         found = [PROBLEM in each.problem for each in list_unavailable_addresses(sockets, config)]
     assert found == ([True] if is_reported else [])
 
