@@ -41,7 +41,9 @@ def _list_loopback_names(sockets: ListeningSockets, setup: Setup) -> Iterator[Un
         is_for_others = each.purpose is Purpose.PORTAL or each.address.host == setup.local_link_address.host
         if setup.peer is None or not is_for_others:
             continue
-        problem = describe_loopback_name(each.address.host, [bound.host for bound in each.bound])
+
+        # The socket keeps an earlier address of the name, but only until the array restarts.
+        problem = describe_loopback_name(each.address.host, get_host_name(each.address.host).poll())
         if problem and _is_another_machine(setup.peer.address.host):
             yield UnavailableAddress(f"{each.purpose} {each.address}", problem)
 

@@ -29,6 +29,15 @@ def name_on_loopback() -> Iterator[None]:
         yield
 
 
+def configure_site(directory: Path, host: str, peer: str) -> Mock:
+    """Return the configuration of a site at ``host`` that is joined to one at ``peer``."""
+    site = ManagedSite(directory, "berlin", host=host)
+    site.init()
+    setup = SiteFiles(site.state).load_record().setup
+    assert setup is not None
+    return Mock(setup=replace(setup, peer=PeerRecord("paris", Address(peer, 3262), ())))
+
+
 @pytest.mark.parametrize("command", ["init berlin", "witness serve --systemd"])
 @pytest.mark.parametrize("options", [NAME, "localhost", "127.0.1.1", f"{NAME} --listen 0.0.0.0"])
 def test_setup_warns_only_about_a_listener_that_is_on_loopback_by_accident(
@@ -52,16 +61,31 @@ def test_setup_warns_only_about_a_listener_that_is_on_loopback_by_accident(
 async def test_health_reports_the_name_of_a_portal_only_if_the_peer_is_another_machine(
     link: str, own: str, peer: str, is_reported: bool, tmp_path: Path
 ) -> None:
-    site = ManagedSite(tmp_path, "berlin", host=link)
-    site.init()
-    setup = SiteFiles(site.state).load_record().setup
-    assert setup is not None
-    config = Mock(setup=replace(setup, peer=PeerRecord("paris", Address(peer, 3262), ())))
+    config = configure_site(tmp_path, link, peer)
 
     sockets = ListeningSockets()
     with closing(await sockets.open(Purpose.PORTAL, Address(own, 0), asyncio.Protocol)):
         found = [PROBLEM in each.problem for each in list_unavailable_addresses(sockets, config)]
     assert found == ([True] if is_reported else [])
+
+
+async def test_health_reports_a_name_that_returns_to_loopback_while_the_site_runs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = configure_site(tmp_path, "127.0.0.1", "198.51.100.2")
+    for module in ("process.listening_sockets", "options.address"):
+        monkeypatch.setattr(f"storage_model.{module}.is_loopback", lambda host: host == "127.0.1.1")
+
+    sockets = ListeningSockets()
+    with serve_name() as server:
+        server.addresses = ["127.0.0.2"]
+        with closing(await sockets.open(Purpose.PORTAL, Address(NAME, 0), asyncio.Protocol)) as portal:
+            assert not list(list_unavailable_addresses(sockets, config))
+
+            server.addresses = ["127.0.1.1"]
+            await portal.try_bind()
+            assert portal.find_error() is None
+            assert [PROBLEM in each.problem for each in list_unavailable_addresses(sockets, config)] == [True]
 
 
 @pytest.mark.parametrize(("second", "status"), [("127.0.0.2", 0), ("127.0.1.1", 2)], ids=["network", "loopback"])
