@@ -28,6 +28,8 @@ def list_unavailable_addresses(sockets: ListeningSockets, config: ArrayConfig) -
         if error.errno == errno.EADDRINUSE:
             problem += "; stop the program that ss -ltnp shows there"
             choices = ()
+        elif error.errno == errno.EADDRNOTAVAIL and not get_host_name(each.address.host).is_literal:
+            problem += "; correct the name's address in DNS or /etc/hosts"
         blocks_logins = each.purpose is Purpose.PORTAL and failed_portals == portals
         yield UnavailableAddress(f"{each.purpose} {each.address}", problem, choices, blocks_logins)
 

@@ -87,9 +87,8 @@ def _add_join_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _add_site_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("site", metavar="SITE", help="the name of this site, such as berlin")
-    parser.add_argument(
-        "--address", required=True, metavar="IP", help="the address at which hosts and the other site reach this one"
-    )
+    text = "the address or host name at which hosts and the other site reach this one"
+    parser.add_argument("--address", required=True, metavar="IP", help=text)
     text = "behind NAT, the local address; PORT is that of the link or the vault, if NAT translates it too"
     parser.add_argument("--listen", metavar="IP[:PORT]", help=text)
     parser.add_argument("--iscsi-port", type=parse_port, metavar="N", help=f"default: {ISCSI_PORT}")

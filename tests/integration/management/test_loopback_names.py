@@ -88,6 +88,15 @@ async def test_health_reports_a_name_that_returns_to_loopback_while_the_site_run
             assert [PROBLEM in each.problem for each in list_unavailable_addresses(sockets, config)] == [True]
 
 
+async def test_health_advises_to_correct_a_name_whose_address_is_gone() -> None:
+    sockets = ListeningSockets(can_wait=True)
+    with serve_name() as server:
+        server.addresses = ["198.51.100.1"]
+        with closing(await sockets.open(Purpose.PORTAL, Address(NAME, 3260), asyncio.Protocol)):
+            (found,) = list_unavailable_addresses(sockets, Mock(setup=None))
+    assert "correct the name's address" in found.problem
+
+
 @pytest.mark.parametrize(("second", "status"), [("127.0.0.2", 0), ("127.0.1.1", 2)], ids=["network", "loopback"])
 def test_setup_skips_an_address_that_the_machine_lacks_unless_only_loopback_remains(
     second: str, status: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
