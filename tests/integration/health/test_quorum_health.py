@@ -210,7 +210,7 @@ async def test_node_is_reported_while_any_of_its_sessions_has_an_old_secret(clus
 
 async def test_volume_leaves_a_running_cluster_only_with_a_confirmation(cluster: QuorumSites) -> None:
     owner = await start_owner(cluster)
-    for site, name, text in (("berlin", "data", "leaves the running cluster"), ("paris", "quorum", "no node of")):
+    for site, name, text in (("berlin", "data", "leaves the running cluster"), ("paris", "quorum", "also move data")):
         result = await cluster.sites.cli(site, "volume", "set", name, "--group", "store")
         assert result.status != 0
         assert text in result.error and f"--accept host_disk:cluster/{name}" in result.error
