@@ -351,7 +351,7 @@ async def test_volume_that_the_owner_leaves_unfenced_is_reported_after_a_delay(c
     assert "HEALTHY" in await cluster.run("health")
     (shown,) = (each.text for each in page("target/docs/health.md").blocks if "not fenced" in each.text)
     for site in OTHER_SITE:
-        await until_health(cluster, site, f"(?s)^{shown}.*host add {host.iqn} --script.*journalctl -t pairvol-quorum")
+        await until_health(cluster, site, f"(?s)^{shown}.*host set {host.iqn} --script.*journalctl -t pairvol-quorum")
 
     # A stopped cluster keeps its keys, and its next start gets the full delay.
     assert await send(owner, RELEASE_6) == ScsiStatus.GOOD
