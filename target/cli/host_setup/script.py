@@ -113,7 +113,7 @@ def _format_variables(host: HostAddResult) -> Iterator[str]:
         "absent_site": host.absent_site or "",
         "shim_token": host.shim.token if host.shim else "",
         "shim_portal": DEFAULT_LISTEN,
-        "shim_arrays": " ".join(portal.address for portal in shim_site.portals) if shim_site else "",
+        "shim_fallbacks": " ".join(portal.address for portal in shim_site.portals[1:]) if shim_site else "",
         "relayed_portal": _format_portal(shim_site.portals[0]) if shim_site else "",
         "reattach_command": advise_reattach(host.name, rejected).format() if rejected else "",
     }
