@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -172,7 +172,7 @@ class IscsiPortal:
         listener = await self._listen(Address(host, port), tag)
         return socket_address(listener.bound[0]) if listener.bound else address
 
-    async def set_listeners(self, wanted: Iterable[tuple[Address, int]]) -> None:
+    async def set_listeners(self, wanted: Sequence[tuple[Address, int]]) -> None:
         """Listen on exactly these (address, tag). Established connections stay open. Raises UserError."""
         missing = list(wanted)
         for listener, tag in list(self._listeners.items()):  # close first, because a new address may overlap an old one
@@ -185,6 +185,11 @@ class IscsiPortal:
 
         for address, tag in missing:
             await self._listen(address, tag)
+
+        # A shim's token has the first portal, so the order must be the same as after a restart.
+        ordered = sorted(self._listeners.items(), key=lambda each: wanted.index((each[0].address, each[1])))
+        self._listeners = dict(ordered)
+        self._update_addresses()
 
     async def _listen(self, address: Address, tag: int) -> ListeningSocket:
         factory: Callable[[IscsiPortal, int], PortalConnection] = PortalConnection

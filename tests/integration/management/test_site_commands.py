@@ -34,6 +34,16 @@ async def test_list_shows_both_sites_and_what_is_known_of_a_lost_one(sites: Mana
     assert await list_sites(berlin) == [row(berlin, "this site"), [*row(paris, "not connected")[:4], "-", "-"]]
 
 
+async def test_portals_have_the_order_of_the_command_even_if_one_is_already_listening(sites: ManagedSites) -> None:
+    berlin = sites.berlin
+    portals = f"127.0.0.1:{free_port()}", f"127.0.0.1:{berlin.port}"
+
+    assert (await berlin.cli("site", "set", "--portal", *portals)).status == 0
+
+    script = (await berlin.cli("host", "add", "iqn.2026-11.org.example:host", "--script")).output
+    assert script.index(portals[0]) < script.index(portals[1])
+
+
 async def test_set_changes_the_named_site_or_else_this_one(sites: ManagedSites) -> None:
     berlin = sites.berlin
     paris = sites.paris
