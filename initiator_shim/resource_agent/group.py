@@ -5,13 +5,11 @@ import struct
 
 from initiator_shim.resource_agent import linux
 from initiator_shim.resource_agent.linux import MultipathMap
-from initiator_shim.resource_agent.ownership import DiskError, DiskPath, NoSession
+from initiator_shim.resource_agent.ownership import DiskError, DiskPath, NoSession, read_pair_status
 
 # PAIR CONTROL IN, as in ``storage_model.protocol``, which is too slow to import for each action.
 _NAMES_BYTES = 256 << 10
 _REPORT_PAIR_NAMES = struct.pack(">BB8xI2x", 0xC0, 0x02, _NAMES_BYTES)
-_STATUS_FLAGS = struct.Struct(">8xH")
-_REPORT_PAIR_STATUS = struct.pack(">BB8xI2x", 0xC0, 0x00, _STATUS_FLAGS.size)
 _QUORUM_FLAG = 0x01
 
 Members = dict[str, MultipathMap | None]
@@ -74,5 +72,5 @@ def _list_groups(path: DiskPath) -> dict[str, dict[str, int]]:
 
 
 def _is_quorum_disk(path: DiskPath) -> bool:
-    (flags,) = _STATUS_FLAGS.unpack(path.execute(_REPORT_PAIR_STATUS, data_in_length=_STATUS_FLAGS.size))
+    _, flags = read_pair_status(path)
     return bool(flags & _QUORUM_FLAG)

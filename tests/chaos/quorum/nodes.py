@@ -16,8 +16,9 @@ from random import Random
 from initiator_shim.initiator.command_executor import execute_with_ua_retry, parse_sense
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.resource_agent.ownership import (
-    CHALLENGE_SECONDS,
+    ARMING_TIMEOUT_SECONDS,
     RENEWAL_TIMEOUT_SECONDS,
+    RETRY_SECONDS,
     DiskError,
     DiskReserved,
 )
@@ -167,7 +168,8 @@ class Node:
                 TaskFunction.LOGICAL_UNIT_RESET, QUORUM_LUN, timeout=HOST_PATH_TIMEOUT_SECONDS
             )
             self._cluster.counts["challenges"] += 1
-            for seconds in CHALLENGE_SECONDS:
+            await asyncio.sleep(ARMING_TIMEOUT_SECONDS)
+            for seconds in RETRY_SECONDS:
                 await asyncio.sleep(seconds)
                 if await self._reserve():
                     return True
