@@ -380,7 +380,7 @@ def _report_unfenced(view: VolumeView, owner: str, writers: Sequence[str]) -> Fi
     names = list_names([shorten_name(name) for name in writers])
     node = shorten_name(owner)
     text = f"not fenced: {names} can write while {node} owns the quorum disk"
-    detail = "the agent fences a volume once it is attached and unused on the owner (with data=, only if listed there)"
+    detail = "the agent fences a volume once it is attached and unused on the owner"
     attach = Fix(f"To attach it on {node}, with its address as HOST", format_setup_line(owner))
     read_log = Fix(f"If it stays unfenced, run on {node}", "journalctl -t pairvol-quorum")
     return view.report(Kind.NOT_FENCED, text, detail, attach, read_log)

@@ -45,8 +45,7 @@ class Owner:
         return output
 
     async def call_agent(self, action: str) -> None:
-        maps = " ".join(f"/dev/mapper/{wwid}" for wwid in self.wwids)
-        variables = f"OCF_RESKEY_lun=0 OCF_RESKEY_shim={SHIM} OCF_RESKEY_data='{maps}' PYTHONPYCACHEPREFIX=/tmp/pyc"
+        variables = f"OCF_RESKEY_group=shop OCF_RESKEY_shim={SHIM} PYTHONPYCACHEPREFIX=/tmp/pyc"
         await self.run(f"cd $PAIRVOL_ROOT; {variables} python3 -m initiator_shim.resource_agent {action}")
 
     async def start(self) -> None:
