@@ -1,4 +1,7 @@
-"""The periodic work of the owner on its data volumes, including those that join the group. [IO]"""
+"""The periodic work of the owner on its data volumes, including those that join the group. [IO]
+
+The upkeep also completes the start's changes of the multipath maps, because it can wait for multipathd, and repeats.
+"""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -6,7 +9,7 @@ from contextlib import contextmanager
 from initiator_shim.resource_agent import journal
 from initiator_shim.resource_agent.linux import MultipathMap
 from initiator_shim.resource_agent.ownership import DiskError, NotOwner
-from initiator_shim.resource_agent.state import StateFile
+from initiator_shim.resource_agent.state import StateFile, Tenure
 from initiator_shim.resource_agent.volume import Volume
 
 NOT_ATTACHED = "this node has no multipath map of it through the shim; repeat the node's setup from pairvol host add"
@@ -19,12 +22,18 @@ class Upkeep:
     """
 
     def __init__(
-        self, initial: list[Volume], list_volumes: Callable[[], dict[str, Volume | None]], state: StateFile
+        self,
+        initial: list[Volume],
+        list_volumes: Callable[[], dict[str, Volume | None]],
+        state: StateFile,
+        tenure: Tenure,
     ) -> None:
         self._list_volumes = list_volumes
         self._state = state
+        self._tenure = tenure
         self._initial_maps = {volume.map for volume in initial}
         self._lost_maps: set[MultipathMap] = set()
+        self._queueing_maps: set[MultipathMap] = set()
         self._volumes = {volume.name: volume for volume in initial}
         self._problems: set[str] = set()
         self._earlier_problems: set[str] = set()
@@ -51,10 +60,13 @@ class Upkeep:
         with self._reporting("cannot list the group's volumes"):
             self._update_volumes()
 
-        # The keys come first, because a fenced node must register nothing.
         for volume in self.list_acquired():
-            with self._reporting(f"{volume.name}: cannot check the keys"), self._noting_loss(volume):
+            with self._reporting(f"{volume.name}: cannot update its multipath map"):
                 volume.remove_unregistered_paths()
+                self._restore_queueing(volume.map)
+
+            # The keys come before the returning paths, because a fenced node must register nothing.
+            with self._reporting(f"{volume.name}: cannot check the keys"), self._noting_loss(volume):
                 volume.fence_others()
                 with self._reporting(f"{volume.name}: cannot follow its growth"):
                     volume.follow_growth()
@@ -68,6 +80,12 @@ class Upkeep:
                     volume.map.check_closed()
                     volume.acquire(is_joining=True)
                     journal.info(f"{volume.name}: has joined the group, and is fenced")
+
+    def _restore_queueing(self, multipath_map: MultipathMap) -> None:
+        # A round can outlast the loss of the quorum disk, after which queued I/O would block the unmount.
+        if multipath_map not in self._queueing_maps and not self._tenure.is_lost:
+            multipath_map.restore_queueing()
+            self._queueing_maps.add(multipath_map)
 
     def _update_volumes(self) -> None:
         volumes = {}

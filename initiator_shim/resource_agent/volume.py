@@ -2,8 +2,13 @@
 
 Paths that lack the key are kept out of the map, because dm-multipath does not retry a write that gets RESERVATION
 CONFLICT. The state file lists the paths that have it.
+
+Only multipathd can remove a path, and a failover must not wait for it. The start therefore only fails such a path in
+the kernel, and the upkeep removes it. If multipathd reinstates it in between, the arrays still reject its writes,
+because the upkeep registers a path only while it is outside the map.
 """
 
+import contextlib
 import struct
 
 from initiator_shim.resource_agent import journal, linux, ownership
@@ -41,8 +46,11 @@ class Volume:
             for disk in self.map.list_disks():
                 if disk in registered:
                     self._state.save_path(disk)
-            self.remove_unregistered_paths()
-        self.map.set_queueing(is_enabled=True)
+
+            self.map.enable_queueing()
+            self._fail_unregistered_paths()
+            with contextlib.suppress(DiskError):  # multipathd is reloading the map, and sets the state itself
+                self.select_shim_path()
 
     def fence_others(self) -> None:
         ownership.fence_others(self._quorum, self.find_paths(), self._state.read().key)
@@ -86,14 +94,14 @@ class Volume:
             self.map.map_partitions()
 
     def remove_unregistered_paths(self) -> None:
-        for disk in self._list_unregistered():
-            if disk.is_in_map:
-                journal.info(f"{self.name}: path {disk.path} has no key yet; removing it from the map")
-                disk.remove_from_map()
+        """Remove the paths without the key from the map. This waits for multipathd."""
+        for disk in self._fail_unregistered_paths():
+            disk.remove_from_map()
+            journal.info(f"{self.name}: path {disk.path} has no key yet, and is removed from the map")
 
     def register_returning_paths(self) -> None:
-        """Register the paths that are online again, and add them to the map."""
-        online = [disk for disk in self._list_unregistered() if disk.is_online]
+        """Register the removed paths that are online again, and add them to the map."""
+        online = [disk for disk in self._list_unregistered() if disk.is_online and not disk.is_in_map]
         for disk in self._omit_lost_site(online):
             with linux.hold_exclusively(disk.path):  # not even a reconfigured multipathd can use the path meanwhile
                 ownership.register_returning_path(self._quorum, self.find_paths(), disk, self._state.read().key)
@@ -104,13 +112,14 @@ class Volume:
             journal.info(f"{self.name}: path {disk.path} is registered, and is in the map")
 
     def follow_growth(self) -> None:
-        """Give the map and its paths the current size of the volume."""
+        """Give the map and its paths the current size of the volume. After a growth, this waits for multipathd."""
         block_count, block_bytes = self._read_capacity()
         size_bytes = block_count * block_bytes
         old_bytes = self.map.size_bytes
         if old_bytes >= size_bytes:
             return
 
+        self.remove_unregistered_paths()  # a path to a lost site cannot grow
         for disk in self.map.list_disks():
             if disk.is_in_map:
                 disk.grow_to(size_bytes)
@@ -118,6 +127,14 @@ class Volume:
         if self.map.size_bytes < size_bytes:
             raise DiskError(f"multipathd has not resized the map of {self.name}; see journalctl -u multipathd")
         journal.info(f"{self.name}: size {old_bytes} -> {size_bytes} bytes")
+
+    def _fail_unregistered_paths(self) -> list[LinuxDisk]:
+        """Keep I/O off the paths in the map that lack the key, and return them."""
+        disks = [disk for disk in self._list_unregistered() if disk.is_in_map]
+        for disk in disks:
+            with contextlib.suppress(DiskError):  # multipathd is reloading the map; the upkeep repeats this
+                self.map.set_usable(disk, is_usable=False)
+        return disks
 
     def _read_capacity(self) -> tuple[int, int]:
         """Return the number of blocks, and the bytes of each."""

@@ -45,7 +45,7 @@ def hold_exclusively(device: Path) -> Iterator[None]:
 
 
 if __name__ == "__main__":
-    functions = make_members("_run _list_holders _read_size _read_mapping_name", "")
+    functions = make_members("_run _run_in_background _list_holders _read_size _read_mapping_name", "")
     disk_members = make_members("execute reset find_map _rescan", "nexus is_online is_in_map identification_page")
     with (
         patch.multiple(linux, hold_exclusively=hold_exclusively, list_disks=remote("list_luns"), **functions),

@@ -65,8 +65,11 @@ class FakeKernel:
         self.removed_at_close: set[Path] = set()
         self.triggered: set[Path] = set()
         self.queueing: set[Path] = set()
+        self.unqueued_by_multipathd: set[Path] = set()
         self.sizes: dict[Path, int] = {}
         self.reservation_key = "none"
+        self.multipathd_answers = threading.Event()
+        self.multipathd_answers.set()
         self.before_command: Callable[[LinuxDisk, bytes], object] = lambda disk, cdb: None
         self.journal = ""
         self.exit_reason = ""
@@ -193,7 +196,15 @@ class FakeKernel:
     def log(self, priority: int, text: str) -> None:
         self.journal += f"{text}\n"
 
+    def _run_in_background(self, *command: str) -> None:
+        if self.multipathd_answers.is_set():  # otherwise the program times out, and nobody sees that
+            self._run(*command)
+
     def _run(self, *command: str) -> str:
+        if command[0] == "multipathd" and not self.multipathd_answers.is_set():
+            self.multipathd_answers.wait()
+            raise DiskError(f"{' '.join(command)}: timeout")
+
         mapping = Path("/dev/mapper", command[-1])
         disk = LinuxDisk(Path("/dev", command[-1]))
         open_count = len(self._list_holders(mapping)) + (mapping in self.mounted | self.opened)
@@ -203,19 +214,26 @@ class FakeKernel:
                     self.in_map.add(disk)
             case "multipathd", "del":
                 self.in_map.discard(disk)
+                self.failed_paths.discard(disk)
             case "multipathd", "resize":
                 paths = self.in_map.intersection(self.list_disks(MultipathMap(mapping)))
                 self.sizes[mapping] = min(self.sizes[each.path] for each in paths)
             case "multipathd", "restorequeueing":
                 self.queueing.add(mapping)
+                self.unqueued_by_multipathd.discard(mapping)
             case "multipathd", "disablequeueing":
                 self.queueing.discard(mapping)
+                self.unqueued_by_multipathd.add(mapping)
             case "multipathd", "getprkey":
                 return self.reservation_key
             case "dmsetup", "message" if "fail_path" in command:
                 self.failed_paths.add(LinuxDisk(Path(command[-1])))
             case "dmsetup", "message" if "reinstate_path" in command:
                 self.failed_paths.discard(LinuxDisk(Path(command[-1])))
+            case "dmsetup", "message" if "queue_if_no_path" in command:
+                self.queueing.add(Path("/dev/mapper", command[2]))
+            case "dmsetup", "message" if "fail_if_no_path" in command:
+                self.queueing.discard(Path("/dev/mapper", command[2]))
             case "dmsetup", "info":
                 return str(open_count)
             case "dmsetup", "remove" if open_count and "--deferred" in command:
@@ -228,7 +246,7 @@ class FakeKernel:
             case "udevadm", "trigger":
                 self.triggered.add(mapping)
             case program:
-                assert program == ("dmsetup", "message")
+                raise AssertionError(program)
         return ""
 
 
@@ -245,5 +263,6 @@ async def running_kernel(host: QuorumHost, other_site: Program) -> AsyncIterator
             try:
                 yield kernel
             finally:
+                kernel.multipathd_answers.set()
                 await kernel.run("stop")
                 server.shutdown()

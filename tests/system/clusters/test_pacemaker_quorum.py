@@ -313,6 +313,22 @@ async def lose_owners_site(cluster: QuorumCluster, owner: Node, standby: Node) -
     await expect_failover(cluster, standby)
 
 
+async def lose_owners_site_without_multipathd(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    """Stop the standby's multipathd, as if it were blocked on the silent site, until the service has started."""
+    start = len(standby.journal)
+    await standby.run("systemctl kill --signal=STOP multipathd")
+    try:
+        await cut_power(cluster, owner)
+        await cluster.until_writing(standby)
+        assert not re.search("multipathd .*; continuing", standby.journal[start:]), "the start has timed out on it"
+
+        # The start also waits for this event, if the volume has a partition table.
+        await standby.run(f"timeout 3 udevadm trigger --settle --action=change {cluster.device}")
+    finally:
+        await standby.run("systemctl kill --signal=CONT multipathd")
+    await expect_failover(cluster, standby)
+
+
 async def force_takeover(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
     await cut_power(cluster, owner)
     await until_logged(standby, FAILED_START)
@@ -436,6 +452,10 @@ class TestWithWitness:
     ) -> None:
         disruption = await check_fault(cluster, lose_owners_site, record_property)
         assert disruption.outage_seconds
+        assert disruption.restarts == 1
+
+    async def test_failover_does_not_wait_for_multipathd(self, cluster: QuorumCluster, record_property: Report) -> None:
+        disruption = await check_fault(cluster, lose_owners_site_without_multipathd, record_property)
         assert disruption.restarts == 1
 
     async def test_planned_stop_of_the_owners_array_restarts_nothing(
