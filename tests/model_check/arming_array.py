@@ -7,7 +7,7 @@ from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
 from storage_model.standards.scsi_sense import AscAscq
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit
-from tests.model_check.array_machine import ArmingView, ArrayMachine, DiskImage, Output, View
+from tests.model_check.array_machine import PAIRS, ArmingView, ArrayMachine, DiskImage, Output, View
 from tests.model_check.scope import Scope
 
 DEFENCE_TICKS = 2
@@ -25,6 +25,7 @@ class ArmingArray(ArrayMachine):
         self._sleeping: list[Future[None]] = []
         super().__init__(site, image, hosts, scope.fence, scope.grouped, recovers=True)
         self.server.reset = self._reset_and_report  # type: ignore[method-assign]  # the base class builds it
+        self.members[PAIRS[0]].control.quorum_owner.arming.silence_ticks = DEFENCE_TICKS
 
     async def _reset_and_report(self, lu: LogicalUnit, condition: AscAscq, sender: ITNexus | None = None) -> None:
         await DeviceServer.reset(self.server, lu, condition, sender)

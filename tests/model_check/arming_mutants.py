@@ -4,6 +4,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+from storage_model.nexus import ITNexus
 from storage_model.pair import request as pair_request
 from storage_model.pair.record import MIRRORED_STATES, PairEpoch, PairRecord
 from storage_model.pair.request import PairRequest
@@ -102,6 +103,49 @@ def _renews_during_the_split() -> Patches:
     return [(requests, "keeps_ownership", keeps_ownership)]
 
 
+def _short_silence() -> Patches:
+    async def become_overdue(self: Arming, epoch: int) -> None:
+        await self._replica.copy.throttle.sleep(QUORUM_DEFENCE_SECONDS / 2)
+        self._overdue_epoch = epoch
+        self.update()
+
+    return [(Arming, "_become_overdue", become_overdue)]
+
+
+def _challenge_if_overdue(self: Arming) -> None:
+    if self._overdue_epoch == self._replica.record.committed.epoch:
+        self._start_timer()
+
+
+def _carry_silence_over(self: Arming) -> None:
+    if self._overdue_epoch is not None:
+        self._overdue_epoch = self._replica.record.committed.epoch
+
+
+def _carry_silence_to_winner() -> Patches:
+    """A win also begins a new epoch, so this mutant must omit both safeguards."""
+    original = Arming.update
+
+    def update(self: Arming) -> None:
+        committed = self._replica.record.committed
+        was_overdue = self._overdue_epoch is not None
+        has_new_owner = committed.owner != self._owner
+        original(self)
+        if has_new_owner and was_overdue:
+            self._overdue_epoch = committed.epoch
+
+    return [(Arming, "update", update)]
+
+
+def _each_reserve_is_paced() -> Patches:
+    original = QuorumOwner.on_reserve
+
+    async def on_reserve(self: QuorumOwner, nexus: ITNexus, *, is_paced: bool) -> None:
+        await original(self, nexus, is_paced=True)
+
+    return [(QuorumOwner, "on_reserve", on_reserve)]
+
+
 ARMING = tuple(
     Mutant(name, about, SCOPES[f"arm-{scope}"], patches, invariant)
     for name, about, scope, patches, invariant in (
@@ -141,5 +185,16 @@ ARMING = tuple(
          _without(ActiveNexuses, "drop_reservation"), "A2"),
         ("challenger-excludes-owner", "a challenger's undecided RESERVE blocks the owner", "one-site",
          _without(ActiveNexuses, "set_quorum_owner"), "A5"),
+        ("silence-ignored", "a paced renewal counts as a plain one", "paced", _without(Arming, "count_silence"), "A7"),
+        ("short-silence", "a paced owner is overdue after half of the time", "paced", _short_silence, "A3"),
+        ("silence-arms", "the silence arms the disk without a challenge", "paced",
+         _before("update", _challenge_if_overdue), "A3"),
+        ("plain-is-paced", "a plain renewal starts the silence", "paced", _each_reserve_is_paced, "A3"),
+        ("silence-survives-reserve", "a later RESERVE does not end the silence", "paced",
+         _without(Arming, "end_silence"), "A3"),
+        ("silence-survives-epoch", "the silence outlasts a link loss and its resync", "paced-cut",
+         _before("update", _carry_silence_over), "A3"),
+        ("silence-survives-win", "the former owner's silence counts against the winner", "paced-winner",
+         _carry_silence_to_winner, "A3"),
     )
 )  # fmt: skip

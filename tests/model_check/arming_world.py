@@ -1,7 +1,8 @@
-"""The system model and the invariants A1 to A6 for an active/passive quorum disk that arms itself.
+"""The system model and the invariants A1 to A7 for an active/passive quorum disk that arms itself.
 
 The rules are restated from the outside, as the time since a *cause*: a reset, a restart, or the end of the owner's
 session. A cause at the S-VOL's array takes an unknown time to reach the leader, so that time has two bounds.
+The *silence* is the time since a paced renewal. Once it is long enough, any cause counts as expired.
 No operator splits the pair in these scopes.
 """
 
@@ -10,14 +11,16 @@ from typing import NamedTuple
 
 from storage_model.pair.record import Owner
 from storage_model.pair.states import PairRole, PairState
+from storage_model.protocol.paced_reserve import PACED_RESERVE_6
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.model_check.arming_array import DEFENCE_TICKS, OBSERVER, ArmingArray
-from tests.model_check.array_machine import ArmingView, Command, DiskImage, Output, View, is_host
+from tests.model_check.array_machine import SERIALS, ArmingView, Command, DiskImage, Output, View, is_host
 from tests.model_check.automaton import Automaton
 from tests.model_check.state import State
 from tests.model_check.world import OPERATOR, Event, InvariantViolated, World
 
 _DELIVERIES = frozenset({"deliver", "saved", "command", "answer", "timer", "connect"})
+_PACED_RESERVE = Command("RESERVE", 0, PACED_RESERVE_6)
 
 
 class Challenge(NamedTuple):
@@ -31,10 +34,14 @@ class Challenge(NamedTuple):
     """True while a cause at the S-VOL's array may not have reached the leader."""
     has_overtaken_reserve: bool = False
     """True if a cause may have reached the leader after the owner's latest RESERVE, which then is no defence."""
+    is_paced: bool = False
+    """True if the owner's latest RESERVE was paced."""
+    silence: int | None = None
+    """The age of the owner's paced renewal. None once another RESERVE or a new epoch has followed it."""
 
     def after_tick(self) -> "Challenge":
         at_least = self.at_least if self.is_in_transit else _increment(self.at_least)
-        return self._replace(at_most=_increment(self.at_most), at_least=at_least)
+        return self._replace(at_most=_increment(self.at_most), at_least=at_least, silence=_increment(self.silence))
 
 
 def _increment(age: int | None) -> int | None:
@@ -53,11 +60,12 @@ class ArmingWorld(World):
         state = start = super().first()
         if self.scope.owner is None or self.scope.state is not PairState.PAIR:
             return state._replace(beyond=Challenge(at_most=0))
-        event: Event | None = ("reserve", self.scope.owner)
+        event: Event | None = ("pace" if self.scope.is_paced else "reserve", self.scope.owner)
         while event is not None:
             state = self.step(state, event)
             event = self._next_delivery(state)
-        return self._host(state, self.scope.owner, reserves=0)._replace(budget=start.budget, beyond=Challenge())
+        challenge = Challenge(is_paced=True, silence=0) if self.scope.is_paced else Challenge()
+        return self._host(state, self.scope.owner, reserves=0)._replace(budget=start.budget, beyond=challenge)
 
     def _next_delivery(self, state: State) -> Event | None:
         return next((event for event in super()._all_events(state) if event[0] in _DELIVERIES), None)
@@ -73,6 +81,11 @@ class ArmingWorld(World):
         for event in super()._of_host(state, number):
             if not self.scope.only or event[0] in _DELIVERIES or event[0] == self.scope.only[number]:
                 yield event
+                if self.scope.is_paced and event == ("reserve", self.scope.owner):
+                    yield ("pace", number)
+
+    def _pace(self, state: State, number: int) -> State:
+        return self._send_reserve(state, number, _PACED_RESERVE)
 
     def _clocks(self, state: State) -> State:
         for site in (0, 1):
@@ -84,6 +97,7 @@ class ArmingWorld(World):
         if state.beyond is None:
             return after  # the initial state is being built
         after = after._replace(beyond=self._track(state, event, after))
+        after = after._replace(beyond=self._track_silence(state, event, after))
         for site in (0, 1):
             self._check_split(state, after, site)
         for site, output in self._list_array_outputs():
@@ -119,8 +133,10 @@ class ArmingWorld(World):
         challenge: Challenge = after.beyond
         if self._owner(before) != self._owner(after):
             challenge = Challenge()
-        if event[0] == "reserve" and self._is_owner(before, event[1]):
-            challenge = challenge._replace(has_overtaken_reserve=challenge.is_in_transit)
+        if event[0] in ("reserve", "pace") and self._is_owner(before, event[1]):
+            challenge = challenge._replace(
+                has_overtaken_reserve=challenge.is_in_transit, is_paced=event[0] == "pace", silence=None
+            )
         if event[0] == "command" and self._is_owner(before, event[1]):
             command = before.hosts[event[1]].commands[0]
             if isinstance(command, Command) and command.what == "RESYNC":  # a renewal
@@ -140,12 +156,36 @@ class ArmingWorld(World):
             challenge = challenge._replace(at_least=None)  # a claim in flight answers the challenge when it ends
         return challenge._replace(is_in_transit=False) if self._is_quiet(after) else challenge
 
+    def _track_silence(self, before: State, event: Event, after: State) -> Challenge:
+        """Start or void the silence, and let it expire a challenge. Only the owner's array counts it."""
+        challenge: Challenge = after.beyond
+        owner = self._owner(after)
+        if owner is None:
+            return challenge
+
+        site = SERIALS.index(owner.serial)
+        old, new = (self.view(each, site).records[0].committed.epoch for each in (before, after))
+        if old != new or event[:2] == ("crash", site):
+            challenge = challenge._replace(silence=None)
+        for _, output in self._list_array_outputs():
+            if challenge.is_paced and output.what == "RESYNC" and output.data[1] == ScsiStatus.GOOD:
+                challenge = challenge._replace(silence=0)
+
+        if challenge.silence == DEFENCE_TICKS and challenge.at_most is not None:
+            return challenge._replace(at_most=DEFENCE_TICKS)
+        return challenge
+
     def _add_cause(self, challenge: Challenge, state: State, site: int) -> Challenge:
         view = self.view(state, site)
         if view.records[0].committed.owner != self._owner(state) or self._owner(state) is None:
             return challenge  # it precedes the win
         is_in_transit = challenge.is_in_transit or view.role is PairRole.S_VOL
-        return Challenge(challenge.at_most or 0, challenge.at_least or 0, is_in_transit, has_overtaken_reserve=True)
+        return challenge._replace(
+            at_most=challenge.at_most or 0,
+            at_least=challenge.at_least or 0,
+            is_in_transit=is_in_transit,
+            has_overtaken_reserve=True,
+        )
 
     # Invariants
 
@@ -179,6 +219,8 @@ class ArmingWorld(World):
         is_in_sync = self.view(state, 0).records[0].visible_state is PairState.PAIR
         if is_in_sync and self._owner(state) is None:
             raise InvariantViolated("A1: the disk has no owner and is in sync, but is not armed")
+        if is_in_sync and state.beyond.silence == DEFENCE_TICKS and state.beyond.at_least is not None:
+            raise InvariantViolated("A7: a paced owner is overdue and challenged, but the disk is not armed")
         if state.beyond.at_least != DEFENCE_TICKS:
             return
         if is_in_sync:

@@ -139,6 +139,8 @@ class Scope:
     """Whether operators change the active/active pairs, so that their WWIDs are checked."""
     has_challenges: bool = False
     """Whether an active/passive quorum disk with an owner arms itself, by a clock. It implies automatic resync."""
+    is_paced: bool = False
+    """Whether the first host has sent a paced renewal, and can send each further RESERVE paced or plain."""
     in_turn: bool = False
     """Whether messages are delivered in one fixed order, except for budgeted delays, to limit the number of states."""
     before: str = ""
@@ -520,6 +522,18 @@ _ARMING = (
             Budget(resets=2, reserves=1, timeouts=1), state=PairState.PSUS, only=("", "reserve", "reset")),
     _arming("release", "the owner releases, and the link breaks", (0,), Budget(releases=1, cuts=1)),
     _arming("takeover", "a forced takeover without an owner", (0,), Budget(cuts=1, takeovers=1), in_turn=True),
+    _arming("paced", "after a paced renewal: a reset, a paced or plain renewal, and a challenger at B", (0, 1),
+            Budget(resets=1, reserves=2), is_paced=True, in_turn=True),
+    _arming("paced-one-site", "after a paced renewal: a reset, a renewal and a challenger at the owner's site", (0, 0),
+            Budget(resets=1, reserves=2), is_paced=True, in_turn=True),
+    _arming("paced-winner", "a challenger replaces a paced owner, and is challenged itself", (0, 0),
+            Budget(resets=2, reserves=1), is_paced=True, in_turn=True, only=("reset", "reserve")),
+    _arming("paced-session", "a paced owner's shim dies, and the owner may renew", (0,), Budget(reserves=2, deaths=1),
+            is_paced=True, in_turn=True, own_reserves=2),
+    _arming("paced-cut", "after a paced renewal: a reset, and the link breaks", (0, 1), Budget(resets=1, cuts=1),
+            is_paced=True, in_turn=True),
+    _arming("paced-restart", "after a paced renewal: a reset, and an array restarts", (0, 1),
+            Budget(resets=1, crashes=1), is_paced=True, in_turn=True),
 )  # fmt: skip
 
 _AUTOMATIC = PairSettings(GROUP, has_auto_failover=True)

@@ -134,6 +134,7 @@ _PLAIN = {
     "saved": "array {site} completes its metadata write",
     "time_out": "array {site}: a request times out waiting for its commit",
     "reserve": "host {host} sends RESERVE",
+    "pace": "host {host} sends a paced RESERVE",
     "release": "host {host} sends RELEASE",
     "write": "host {host} sends WRITE",
     "read": "host {host} sends READ",

@@ -321,8 +321,11 @@ class World:
                 raise InvariantViolated(f"owner: host {number + 1} owns the volume but its write was rejected")
 
     def _reserve(self, state: State, number: int) -> State:
+        return self._send_reserve(state, number, _RESERVE)
+
+    def _send_reserve(self, state: State, number: int, command: Command) -> State:
         state = self._host(state, number, reserves=state.hosts[number].reserves + 1, heard="")
-        return self._asks(state, number, "reserves", _RESERVE)
+        return self._asks(state, number, "reserves", command)
 
     def _release(self, state: State, number: int) -> State:
         return self._asks(self._host(state, number, heard="RELEASE"), number, "releases", _RELEASE)
