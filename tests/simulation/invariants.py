@@ -35,7 +35,7 @@ class Invariant(Enum):
     NO_FALSE_REJECTION = "no host gets an unfounded error after which it would not try another path"
     READINESS = "an array that passes TEST UNIT READY serves reads"
     FAIR_LINK = "on a full link, each site gets its share, and neither a write nor a command fails"
-    UNDISTURBED_OWNER = "a fault of the link or of the other site causes neither a restart nor an I/O error"
+    UNDISTURBED_OWNER = "a cut heartbeat, or a fault of the link or the other site, causes no restart or I/O error"
 
     # Backups
     EXACT_POINTS = "a recovery point is a state that the group has had since its transfer began"

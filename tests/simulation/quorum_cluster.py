@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import product
 from typing import TypeVar
+from unittest.mock import patch
 
 from initiator_shim.initiator.transport import DEFAULT_ISID
 from initiator_shim.resource_agent.ownership import RENEWAL_TIMEOUT_SECONDS
@@ -18,6 +19,7 @@ from storage_model.pair.record import PairRecord, is_handover
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import FenceLevel, PairState, PairVerb
 from storage_model.pair.timeouts import HOST_PATH_TIMEOUT_SECONDS
+from target.replication.control.arming import Arming
 from target.replication.replica import failover_state
 from tests.chaos.quorum.history import ClusterHistory
 from tests.chaos.quorum.nodes import ChaosCluster, Node
@@ -40,6 +42,10 @@ _RECOVERY_SECONDS = 150.0
 _DETECTION_SECONDS = 8.0
 """Time after which the arrays have noticed a fault or its repair, and all delayed messages have arrived."""
 _CALM_PAUSE_SECONDS = 1.0
+_TOKEN_SECONDS = 3.0
+"""The time after which Corosync, with its defaults, reports a silent node."""
+_SURVIVED_STALL_SECONDS = 1.5
+"""A stall of the owner that, with its longest pause and a slow claim, stays within its time to defend the disk."""
 _PAIRS = {lun: pair for pair, lun in LUNS.items()}
 
 
@@ -57,14 +63,16 @@ class _CheckedNode(Node):
         self._durability.on_write_acknowledged(write, fua=fua)
 
 
-class _NodeMachine(HostMachine):
+class NodeMachine(HostMachine):
+    """The machine of a cluster node and its shim."""
+
     def __init__(self, name: str, array: SimulatedArray, sites: SimulatedSites, cluster: ChaosCluster) -> None:
         super().__init__(name, array.name, sites.network)
         self._nodes = cluster.nodes
-        self._make_node = partial(_CheckedNode, name, array, sites, cluster)
+        self.make_node = partial(_CheckedNode, name, array, sites, cluster)
 
     async def _run_cluster(self) -> None:
-        self._nodes[self.name] = self._make_node()
+        self._nodes[self.name] = self.make_node()
         await self._nodes[self.name].run()
 
 
@@ -83,9 +91,11 @@ class QuorumCluster:
         )
         if features.writes_through:
             self._cluster.fua_share = 1.0
+        self._cluster.paced_share = sites.random.choice((1.0, 1.0, 0.7, 0.7, 0.0))
+        self._cluster.arming_poll_seconds = 0.5  # the agent's interval would be most of a run's work
 
         self._hosts = [
-            _NodeMachine(f"node-{array.name[-1]}{number}", array, sites, self._cluster)
+            NodeMachine(f"node-{array.name[-1]}{number}", array, sites, self._cluster)
             for array in sites.arrays
             for number in (1, 2)
         ]
@@ -113,7 +123,16 @@ class QuorumCluster:
     # ------------------------------------------------------------------------------------------------ start and finish
 
     async def start(self) -> None:
-        """Create the pairs as ``pairvol volume add`` does, and start the nodes."""
+        """Create the pairs, and start the nodes."""
+        await self._create_pairs()
+        for host in self._hosts:
+            host.start_shim()
+            host.start_cluster()
+        self._cluster.is_enabled.set()
+        await self._expect_service("the start")
+
+    async def _create_pairs(self) -> None:
+        """Create the pairs as ``pairvol volume add`` does."""
         await asyncio.sleep(2.0)
         array = self._random.choice(self._sites.arrays)
         assert array.process is not None
@@ -121,12 +140,6 @@ class QuorumCluster:
             request = PairRequest(PairVerb.CREATE, array.serial, should_arm=pair == QUORUM)
             await array.process.start(array.controls[pair].request(request))
         await self._within(_RECOVERY_SECONDS, self._until_ready(), "the new group is not failover-ready")
-
-        for host in self._hosts:
-            host.start_shim()
-            host.start_cluster()
-        self._cluster.is_enabled.set()
-        await self._expect_service("the start")
 
     async def finish(self) -> None:
         """Check the history, and that both replicas are equal."""
@@ -187,6 +200,11 @@ class QuorumCluster:
             await self._recover()
 
         owner = await self._expect_service("the recovery")
+        if self._random.random() < 0.25:
+            await self._cut_heartbeat(owner)
+            await self._kill_owner(owner)
+            return
+
         chance = self._random.random()
         if chance < 0.15:
             await self._stop_array(owner)
@@ -203,7 +221,7 @@ class QuorumCluster:
         faults = Faults(self._sites, self._hosts)
         self._sites.etcd.late_rate = 0.02
         self._cluster.pause = random.choice((0.15, 0.4))
-        self._cluster.patience = random.choice((0.0, 2.0, RENEWAL_TIMEOUT_SECONDS))
+        self._cluster.patience = random.choice((0.0, 2.0, _TOKEN_SECONDS, RENEWAL_TIMEOUT_SECONDS))
 
         async def strike_at_votes() -> None:
             while True:
@@ -237,6 +255,35 @@ class QuorumCluster:
         for features in (manual, self._features):
             await edit_files(self._sites, partial(_set_features, features))
             await asyncio.sleep(self._random.uniform(0.0, 4.0))
+
+    async def _cut_heartbeat(self, owner: Node) -> None:
+        """Let the other nodes challenge a live owner, which stalls briefly and must keep the disk."""
+        process = self._find_machine(owner).cluster
+        assert process is not None
+        self._journal.fault("heartbeat cut")
+
+        with self._expect_no_restart(owner):
+            self._cluster.patience = 0.0
+            for _ in range(2):
+                await asyncio.sleep(self._random.uniform(2.0, 4.0))
+                process.pause()
+                await asyncio.sleep(_SURVIVED_STALL_SECONDS)
+                process.resume()
+            self._cluster.patience = _TOKEN_SECONDS
+            await self._expect_service("a cut heartbeat")
+
+    async def _kill_owner(self, owner: Node) -> None:
+        """Cut the power of one owner after another. The other nodes challenge each as soon as Corosync reports it."""
+        for _ in range(2):
+            machine = self._find_machine(owner)
+            self._journal.fault("host lost power", machine.name)
+            machine.crash()
+            await self._expect_service("the loss of the owner")
+
+            machine.boot()
+            await asyncio.sleep(self._random.uniform(0.0, _DETECTION_SECONDS))
+            owner = await self._expect_service("the return of the former owner")
+        await self._recover()
 
     async def _stop_array(self, owner: Node) -> None:
         """Stop the arrays in turn with SIGTERM. Each must hand the group over, with or without a witness."""
@@ -338,6 +385,20 @@ class QuorumCluster:
                 f"the service on {owner.name} has restarted or had an I/O error at a healthy site",
             )
         self._journal.outcomes["owner undisturbed"] += 1
+
+
+@contextmanager
+def counting_early_armings(sites: SimulatedSites) -> Iterator[None]:
+    """Count the challenges that expire before their timer, because a paced owner is overdue."""
+    original = Arming._on_expired
+
+    def on_expired(self: Arming, since: str) -> None:
+        if self._timer is not None and self._timer.cancelling():
+            sites.journal.outcomes["early armings"] += 1
+        original(self, since)
+
+    with patch.object(Arming, "_on_expired", on_expired):
+        yield
 
 
 def _set_features(features: Features, array: SimulatedArray) -> None:

@@ -1,7 +1,9 @@
 """Mutants of the automatic failover of a quorum disk. Each omits one safeguard, and the simulator must catch it."""
 
 import target.replication.control.quorum_owner
+from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
 from storage_model.volume import MediumFailure
+from target.replication.control.arming import Arming
 from target.replication.data_path.p_vol import PrimaryVolume
 from target.replication.replica import quorum_state
 from target.replication.replica.replica import Replica
@@ -28,7 +30,19 @@ def _failed_by_link_loss(original: Method) -> Method:
     return write
 
 
+def _overdue_after_half(original: Method) -> Method:
+    async def become_overdue(self: Arming, epoch: int) -> None:
+        await self._replica.copy.throttle.sleep(QUORUM_DEFENCE_SECONDS / 2)
+        self._overdue_epoch = epoch
+        self.update()
+
+    return become_overdue
+
+
 QUORUM_MUTANTS = {
+    "paced-owner-overdue-too-early": Mutant(
+        (Arming, "_become_overdue", _overdue_after_half), caught_by=Search(Invariant.UNDISTURBED_OWNER)
+    ),
     "in-flight-write-fails-at-link-loss": Mutant(
         (PrimaryVolume, "_apply", _failed_by_link_loss),
         caught_by=Search(Invariant.UNDISTURBED_OWNER, lambda run: not run.has_witness),

@@ -10,7 +10,7 @@ from tests.simulation.copies_ahead import observing_copies_ahead
 from tests.simulation.discards import DiscardingHost, counting_skips
 from tests.simulation.features import Features, draw_features, draw_quorum_features
 from tests.simulation.promises import checking_promises
-from tests.simulation.quorum_cluster import QuorumCluster
+from tests.simulation.quorum_cluster import QuorumCluster, counting_early_armings
 from tests.simulation.run import Result, run_until_violation, summarize_run, surroundings
 from tests.simulation.sites import SimulatedSites
 from tests.simulation.user_snapshots import UserSnapshots
@@ -53,6 +53,7 @@ def run_seed(
         substituted(sites.random),
         checking_promises(sites),
         counting_skips(sites),
+        counting_early_armings(sites),
         observing_copies_ahead(sites),
         surroundings(sites, seed, verbose=verbose),
     ):

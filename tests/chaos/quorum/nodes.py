@@ -23,7 +23,11 @@ from initiator_shim.resource_agent.ownership import (
     DiskReserved,
 )
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.states import PairState
 from storage_model.pair.timeouts import HOST_COMMAND_TIMEOUT_SECONDS, HOST_PATH_TIMEOUT_SECONDS
+from storage_model.protocol.paced_reserve import PACED_RESERVE_6
+from storage_model.protocol.pair_cdb import encode_report_status
+from storage_model.protocol.pair_status import PairStatus
 from storage_model.reservations.persistent import ReservationType
 from storage_model.standards.scsi_cdb import PrInAction, PrOutAction
 from storage_model.standards.scsi_persistent_reservation import BasicParameters
@@ -38,6 +42,7 @@ from tests.support.cdbs import RELEASE_6, RESERVE_6, pr_in_cdb, pr_out_cdb, read
 QUORUM_LUN = 0
 _DATA_REGIONS = 3
 _KEY_LIST_BYTES = 256
+_STATUS_BYTES = 4096
 _POLL_SECONDS = 0.1
 
 
@@ -55,6 +60,9 @@ class ChaosCluster:
     fua_share: float = 0.1
     patience: float = RENEWAL_TIMEOUT_SECONDS
     """The time without any renewal after which standby nodes reset the quorum disk. 0 is a lost heartbeat."""
+    paced_share: float = 1.0
+    """The probability that a node, from its boot on, sends paced renewals. The others act like the agent of 0.5.0."""
+    arming_poll_seconds: float = _POLL_SECONDS
     is_enabled: asyncio.Event = field(default_factory=asyncio.Event)
     nodes: dict[str, "Node"] = field(default_factory=dict)
 
@@ -98,6 +106,7 @@ class Node:
         """By LUN, the start of the latest successful RESERVE or data write."""
         self.io_errors = 0
         """The number of results on data volumes that Linux would pass to the application as an error."""
+        self.is_paced = cluster.random.random() < cluster.paced_share
         self._near = near
         self._far = far
         self._cluster = cluster
@@ -113,7 +122,7 @@ class Node:
             self.is_idle = False
             await asyncio.sleep(self.start_delay)
 
-            if await self._reserve() or await self._challenge():
+            if await self.win():
                 await self._serve()
                 await self._release()
             await self._pause(3)
@@ -141,10 +150,18 @@ class Node:
 
     # -------------------------------------------------------------------------------------------------- the quorum disk
 
-    async def _reserve(self) -> bool:
+    async def win(self) -> bool:
+        """Reserve the disk or challenge its owner, once, and return True if this node then owns it."""
+        return await self._reserve() or await self._challenge()
+
+    async def renew(self) -> bool:
+        """Repeat the RESERVE, and return True if it gets GOOD."""
+        return await self._reserve(PACED_RESERVE_6 if self.is_paced else RESERVE_6)
+
+    async def _reserve(self, cdb: bytes = RESERVE_6) -> bool:
         began = time.monotonic()
         try:
-            await self._send(self._near, QUORUM_LUN, RESERVE_6)
+            await self._send(self._near, QUORUM_LUN, cdb)
         except DiskError:
             self._history.end_tenure(self.name)
             self._cluster.counts["RESERVE failed"] += 1
@@ -168,12 +185,22 @@ class Node:
                 TaskFunction.LOGICAL_UNIT_RESET, QUORUM_LUN, timeout=HOST_PATH_TIMEOUT_SECONDS
             )
             self._cluster.counts["challenges"] += 1
-            await asyncio.sleep(ARMING_TIMEOUT_SECONDS)
+            await (self._wait_until_armed() if self.is_paced else asyncio.sleep(ARMING_TIMEOUT_SECONDS))
             for seconds in RETRY_SECONDS:
                 await asyncio.sleep(seconds)
                 if await self._reserve():
                     return True
         return False
+
+    async def _wait_until_armed(self) -> None:
+        cdb = encode_report_status(_STATUS_BYTES)
+        deadline = time.monotonic() + ARMING_TIMEOUT_SECONDS
+        while time.monotonic() < deadline:
+            with suppress(DiskError):
+                status = PairStatus.decode(await self._send(self._near, QUORUM_LUN, cdb, length=_STATUS_BYTES))
+                if status.state is PairState.PSUS:
+                    return
+            await asyncio.sleep(self._cluster.arming_poll_seconds)
 
     async def _release(self) -> None:
         self._history.end_tenure(self.name)
@@ -183,7 +210,7 @@ class Node:
     async def _defend(self) -> None:
         """Renew the quorum disk until the service ends, or until the node has neither renewed nor written for long."""
         while self.is_serving and self._cluster.is_enabled.is_set():
-            has_renewed = await self._reserve()
+            has_renewed = await self.renew()
             written_at = min((self.succeeded_at[lun] for lun in self._cluster.data_luns), default=-inf)
             confirmed_at = max(self.succeeded_at[QUORUM_LUN], written_at)
             if not has_renewed and time.monotonic() - confirmed_at > RENEWAL_TIMEOUT_SECONDS:
