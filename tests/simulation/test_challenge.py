@@ -80,7 +80,7 @@ def test_overdue_owner_is_replaced_at_once(is_rival_near: bool, has_witness: boo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("mishap", "seconds"), [*FAULTS_OF_THE_PAIR, *LOSSES_OF_THE_ARRAY])
+@pytest.mark.parametrize(("mishap", "seconds"), [*FAULTS_OF_THE_PAIR, *LOSSES_OF_THE_ARRAY, (Mishap.LINK_RESET, 7.0)])
 def test_dead_owner_is_replaced_if_a_plain_one_is(mishap: Mishap, seconds: float) -> None:
     for step, topology in zip(ARMING_STEPS, cycle(TOPOLOGIES[:3])):
         case = Case(mishap, seconds, OVERDUE_SECONDS + step, OVERDUE_SECONDS, *topology, is_owner_dead=True)

@@ -18,9 +18,9 @@ from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.resource_agent.ownership import (
     ARMING_TIMEOUT_SECONDS,
     RENEWAL_TIMEOUT_SECONDS,
-    RETRY_SECONDS,
     DiskError,
     DiskReserved,
+    list_retry_pauses,
 )
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState
@@ -185,16 +185,16 @@ class Node:
                 TaskFunction.LOGICAL_UNIT_RESET, QUORUM_LUN, timeout=HOST_PATH_TIMEOUT_SECONDS
             )
             self._cluster.counts["challenges"] += 1
-            await (self._wait_until_armed() if self.is_paced else asyncio.sleep(ARMING_TIMEOUT_SECONDS))
-            for seconds in RETRY_SECONDS:
+            deadline = time.monotonic() + ARMING_TIMEOUT_SECONDS
+            await (self._wait_until_armed(deadline) if self.is_paced else asyncio.sleep(ARMING_TIMEOUT_SECONDS))
+            for seconds in list_retry_pauses(deadline - time.monotonic()):
                 await asyncio.sleep(seconds)
                 if await self._reserve():
                     return True
         return False
 
-    async def _wait_until_armed(self) -> None:
+    async def _wait_until_armed(self, deadline: float) -> None:
         cdb = encode_report_status(_STATUS_BYTES)
-        deadline = time.monotonic() + ARMING_TIMEOUT_SECONDS
         while time.monotonic() < deadline:
             with suppress(DiskError):
                 status = PairStatus.decode(await self._send(self._near, QUORUM_LUN, cdb, length=_STATUS_BYTES))
