@@ -63,6 +63,7 @@ OPEN_ISCSI_LOGIN_SECONDS = 140
 MAX_PAUSE_SECONDS = 8
 MAX_FREEZE_PAUSE_SECONDS = 20
 """open-iscsi needs up to 10 s to notice a silent target, and multipath 5 s more to give up its path."""
+TOLERATED_PAUSE_SECONDS = 8
 SG_RESERVATION_CONFLICT = "24"
 SG_UNIT_ATTENTION = "6"
 
@@ -373,6 +374,14 @@ async def upgrade_owner(cluster: QuorumCluster, owner: Node, standby: Node) -> N
     await cluster.until_writing(standby)
 
 
+async def pause_owner_with_a_longer_token(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    async with undisturbed(cluster, owner, seconds=RENEWAL_TIMEOUT_SECONDS):
+        await cluster.follow("Tolerate longer pauses", as_node1=owner)
+        owner.guest.send_signal(signal.SIGSTOP)
+        await asyncio.sleep(TOLERATED_PAUSE_SECONDS)
+        owner.guest.send_signal(signal.SIGCONT)
+
+
 BASIC_FAULTS = [kill_owners_array, reboot_owners_array_first, cut_link, cut_heartbeat_for(15)]
 """The faults of the release check that must not restart the service."""
 FURTHER_FAULTS = [
@@ -505,6 +514,10 @@ class TestWithWitness:
     )
     async def test_fault_loses_no_record(self, cluster: QuorumCluster, fault: Fault, record_property: Report) -> None:
         await check_fault(cluster, fault, record_property)
+
+    async def test_longer_token_tolerates_a_paused_owner(self, cluster: QuorumCluster, record_property: Report) -> None:
+        """This comes last, because the setting stays."""
+        assert (await check_fault(cluster, pause_owner_with_a_longer_token, record_property)).restarts == 0
 
 
 class TestWithPacemaker3:
