@@ -42,13 +42,15 @@ class Volume:
         with self.map.hold_unused():
             paths = self.find_paths()._replace(other_paths=self._omit_lost_site(self._list_other_paths()))
             registered = fence(self._quorum, paths, self._state.read().key)
-            self._state.save_map(self.map)
+
+            # The paths come first, because the upkeep removes the unsaved paths of each saved map.
             for disk in self.map.list_disks():
                 if disk in registered:
                     self._state.save_path(disk)
+            self._state.save_map(self.map)
 
             self.map.enable_queueing()
-            self._fail_unregistered_paths()
+            self.fail_unregistered_paths()
             with contextlib.suppress(DiskError):  # multipathd is reloading the map, and sets the state itself
                 self.select_shim_path()
 
@@ -93,15 +95,21 @@ class Volume:
         if first_block[510:512] == _MBR_SIGNATURE:
             self.map.map_partitions()
 
+    def fail_unregistered_paths(self) -> None:
+        """Keep I/O off the paths in the map that lack the key, without multipathd."""
+        for disk in self._list_unregistered(is_in_map=True):
+            with contextlib.suppress(DiskError):  # multipathd is reloading the map; the upkeep repeats this
+                self.map.set_usable(disk, is_usable=False)
+
     def remove_unregistered_paths(self) -> None:
         """Remove the paths without the key from the map. This waits for multipathd."""
-        for disk in self._fail_unregistered_paths():
+        for disk in self._list_unregistered(is_in_map=True):
             disk.remove_from_map()
             journal.info(f"{self.name}: path {disk.path} has no key yet, and is removed from the map")
 
     def register_returning_paths(self) -> None:
         """Register the removed paths that are online again, and add them to the map."""
-        online = [disk for disk in self._list_unregistered() if disk.is_online and not disk.is_in_map]
+        online = [disk for disk in self._list_unregistered(is_in_map=False) if disk.is_online]
         for disk in self._omit_lost_site(online):
             with linux.hold_exclusively(disk.path):  # not even a reconfigured multipathd can use the path meanwhile
                 ownership.register_returning_path(self._quorum, self.find_paths(), disk, self._state.read().key)
@@ -127,14 +135,6 @@ class Volume:
         if self.map.size_bytes < size_bytes:
             raise DiskError(f"multipathd has not resized the map of {self.name}; see journalctl -u multipathd")
         journal.info(f"{self.name}: size {old_bytes} -> {size_bytes} bytes")
-
-    def _fail_unregistered_paths(self) -> list[LinuxDisk]:
-        """Keep I/O off the paths in the map that lack the key, and return them."""
-        disks = [disk for disk in self._list_unregistered() if disk.is_in_map]
-        for disk in disks:
-            with contextlib.suppress(DiskError):  # multipathd is reloading the map; the upkeep repeats this
-                self.map.set_usable(disk, is_usable=False)
-        return disks
 
     def _read_capacity(self) -> tuple[int, int]:
         """Return the number of blocks, and the bytes of each."""
@@ -162,8 +162,9 @@ class Volume:
         groups = ownership.read_port_groups(self._find_shim_path())
         return [disk for disk in disks if ownership.find_port_group(disk.identification_page) in groups]
 
-    def _list_unregistered(self) -> list[LinuxDisk]:
+    def _list_unregistered(self, *, is_in_map: bool) -> list[LinuxDisk]:
         """Return the paths that lack the key, except that through the shim, which is registered only once."""
         registered = self._state.read().registered_nexuses
         shim_path = self._find_shim_path()
-        return [disk for disk in self.map.list_disks() if disk != shim_path and disk.nexus not in registered]
+        disks = [disk for disk in self.map.list_disks() if disk.is_in_map == is_in_map]
+        return [disk for disk in disks if disk != shim_path and disk.nexus not in registered]
