@@ -728,6 +728,14 @@ class TestLvmWithPacemaker3:
         ) as up:
             yield up
 
+    async def test_lvm_does_not_wait_for_the_lost_site(self, cluster: QuorumCluster, record_property: Report) -> None:
+        """This comes first, because LVM would also read the volumes of a second service."""
+        await check_power_cut(cluster, record_property)
+
+        owner, _ = await cluster.until_whole()
+        since_loss = owner.journal.partition("Members left")[2]
+        assert since_loss.index("shop: activated successfully") < since_loss.index("session recovery timed out")
+
     async def test_standby_starts_after_ordinary_work(self, cluster: QuorumCluster, record_property: Report) -> None:
         await check_ordinary_work(cluster, record_property)
 
