@@ -131,6 +131,7 @@ class ActivePassiveCluster:
             stray=random.choice((0.05, 0.2)),
             reset=random.choice((0.0, 0.05)),
             new_login=self.features.new_login,
+            commit=self.features.commit_share,
         )
         return replace(workload, flush=0.2) if self.features.lossy else workload
 

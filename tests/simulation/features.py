@@ -36,6 +36,28 @@ class Change(Enum):
     NEW_WITNESS = auto()
 
 
+class Twist(Enum):
+    """The variant of a takeover that the paused primary does not notice (``unnoticed_takeover``)."""
+
+    NONE = auto()
+    IDLE = auto()
+    """The host is idle for seconds between its write and the pause."""
+    RECONNECTION = auto()
+    """The link is reset after the write, and the pair is resynced before the pause."""
+    SWAP = auto()
+    """The primary is paused at some step of a swap."""
+    FORCED = auto()
+    """The witness is down, and an operator forces the takeover."""
+    RESTART = auto()
+    """The survivor restarts."""
+    RELOAD = auto()
+    """The survivor reloads a configuration with another setting of the pair."""
+    REPLACEMENT = auto()
+    """The primary's site is replaced by a new machine, and resynced."""
+    DELETION = auto()
+    """The survivor deletes the pair, and keeps the WWID."""
+
+
 @dataclass(frozen=True)
 class Fencing:
     """Parameters of the reservation workload. ``think`` is a mean in seconds, ``preempt`` a probability."""
@@ -70,6 +92,10 @@ class Features:
     """Whether an array that serves a pair alone enlarges it without the peer, if the change is a growth."""
     regroups_in_place: bool = False
     """Whether a pair that joins or leaves the group keeps mirroring, instead of being created again."""
+    commit_share: float = 0.0
+    """Probability that a host flushes after a write, as a database does."""
+    twist: Twist | None = None
+    """If set, the run is one takeover between a host's write and its flush, instead of a fault schedule."""
     # The remaining features apply to active/passive pairs only.
     reports_staleness: bool = False
     """Whether the arrays have a witness although their pairs are active/passive."""
@@ -106,7 +132,7 @@ class Features:
     @property
     def has_discards(self) -> bool:
         """Whether a host discards blocks at the end of the data volume, which therefore must not grow."""
-        return self.has_snapshots and self.change is None
+        return self.has_snapshots and self.change is None and self.twist is None
 
     @property
     def data_pairs(self) -> list[str]:
@@ -119,6 +145,31 @@ def is_active_active(seed: int) -> bool:
 
 
 def draw_features(seed: int) -> Features:
+    return _add_commits(_draw_pairs_and_faults(seed), seed)
+
+
+def _add_commits(features: Features, seed: int) -> Features:
+    """Let the hosts of some runs commit, and turn some of those runs into a takeover during a commit."""
+    random = Random(f"commits in {seed}")
+    if features.schedule is Schedule.FULL_LINK or features.turned_back or random.random() < 0.6:
+        return features
+    if not features.needs_arbiter or random.random() < 0.75:
+        return replace(features, commit_share=random.choice((0.9, 1.0)))
+
+    twisted = make_takeover_features(random.choice(tuple(Twist)), has_cluster=features.has_cluster)
+    return replace(twisted, has_snapshots=features.has_snapshots)
+
+
+def make_takeover_features(twist: Twist, *, has_cluster: bool) -> Features:
+    """Return the features of an unnoticed takeover, of a quorum disk's group or else of an active/active pair."""
+    features = Features((DATA,), commit_share=1.0, twist=twist)
+    if not has_cluster:
+        return replace(features, is_active_active=True)
+    pairs = QUORUM, DATA
+    return replace(features, pairs=pairs, group=pairs, reports_staleness=True, has_cluster=True, has_auto_failover=True)
+
+
+def _draw_pairs_and_faults(seed: int) -> Features:
     random = Random(f"features of {seed}")  # string seeds do not depend on PYTHONHASHSEED
     features = _draw_active_active(random) if is_active_active(seed) else _draw_active_passive(random)
     if not features.is_active_active:
@@ -139,7 +190,7 @@ def draw_quorum_features(seed: int) -> Features:
     """Return the features of a run of ``scripts/verify simulate --quorum``."""
     random = Random(f"quorum features of {seed}")
     pairs = random.choice(((QUORUM, DATA), (QUORUM, DATA), (QUORUM, DATA, LOG)))
-    return Features(
+    features = Features(
         pairs,
         group=pairs,
         uses_leases=random.random() < 0.3,
@@ -152,6 +203,7 @@ def draw_quorum_features(seed: int) -> Features:
         switches_failover=random.random() < 0.4,
         writes_through=random.random() < 0.4,
     )
+    return _add_commits(features, seed)
 
 
 def add_change(features: Features, random: Random) -> Features:

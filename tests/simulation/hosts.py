@@ -57,6 +57,7 @@ class Workload:
     stray: float
     reset: float
     new_login: float
+    commit: float = 0.0
 
 
 class Host(HostMachine):
@@ -150,8 +151,15 @@ class Host(HostMachine):
                 await asyncio.sleep(0.3 * random.random())
 
     async def _write_some(self, units: list[range]) -> ScsiOutcome:
-        """Send one write, or several concurrent ones that the array can batch. Raise ``SessionError``."""
+        """Send one write, perhaps with a flush, or several concurrent ones that the array can batch.
+
+        Raise ``SessionError``.
+        """
         random = self._random
+        if self._workload.commit and random.random() < self._workload.commit:
+            outcome = await self.write("data0", random.choice(units))
+            await self._flush("data0")
+            return outcome
         if random.random() < 0.7:
             return await self.write("data0", random.choice(units), fua=random.random() < 0.1)
         blocks = [range(lba, lba + 1) for unit in random.sample(units, 3) for lba in unit]
@@ -195,7 +203,7 @@ class Host(HostMachine):
             result = await client.execute(LUNS[pair], cdb, numbered(value, len(lbas)))
             if result.status == ScsiStatus.GOOD:
                 outcome = Outcome.ACKNOWLEDGED
-                self._durability.on_write_acknowledged(mirrored, fua=fua)
+                self._durability.on_write_acknowledged(mirrored, self.array, fua=fua)
             elif result.status == _CONFLICT:
                 outcome = Outcome.REFUSED
         finally:
@@ -214,7 +222,7 @@ class Host(HostMachine):
         covered = self._durability.begin_flush(pair)
         outcome = await self._client.execute(LUNS[pair], SYNCHRONIZE_CACHE)
         if outcome.status == ScsiStatus.GOOD:
-            self._durability.check(covered)
+            self._durability.check(covered, self.array)
             self._registers.end_flush(pair, self.serial, begun)
             self._journal.note(self.name, "has flushed", pair)
 

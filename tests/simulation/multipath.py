@@ -206,7 +206,8 @@ class MultipathHost(HostMachine):
                 return
             pair = random.choice(pairs)
             path = self._choose_path()
-            if (chance := random.random()) < 0.03:
+            chance = random.random()
+            if chance < 0.03:
                 await self._flush(pair, path)
             elif chance < 0.1:
                 await self._read_during_write(pair, path)
@@ -215,6 +216,12 @@ class MultipathHost(HostMachine):
             else:
                 (kind,) = random.choices((Kind.READ, Kind.WRITE, Kind.SWAP), weights=(4, 4, 2))
                 await self._run(_Command(pair, random.choice(self.contested[pair]), kind), path)
+                if kind is not Kind.READ and self._is_end_of_commit():
+                    await self._flush(pair, self._choose_path())
+
+    def _is_end_of_commit(self) -> bool:
+        share = self._features.commit_share
+        return share > 0 and self._random.random() < share
 
     def _choose_path(self) -> HostPath:
         """Return a random working path, or else the path that the path checker tries next."""
@@ -240,7 +247,7 @@ class MultipathHost(HostMachine):
         value = self._oracle.new_value()
         write = self._durability.begin_write(pair, value)
         if is_written := await self._succeeds(path, pair, write_cdb(lba, 1, fua=True), numbered(value, 1)):
-            self._durability.on_write_acknowledged(write, fua=True)
+            self._durability.on_write_acknowledged(write, path.array, fua=True)
         return is_written
 
     async def write_every_region(self, array: str) -> None:
@@ -257,7 +264,7 @@ class MultipathHost(HostMachine):
     async def _flush(self, pair: str, path: HostPath) -> None:
         covered = self._durability.begin_flush(pair)
         if await self._succeeds(path, pair, SYNCHRONIZE_CACHE):
-            self._durability.check(covered)
+            self._durability.check(covered, path.array)
 
     async def _succeeds(self, path: HostPath, pair: str, cdb: bytes, data: bytes = b"") -> bool:
         try:
@@ -314,7 +321,7 @@ class MultipathHost(HostMachine):
             path.in_flight[command.pair] -= 1
             verdict = self._record(command, unknown, outcome)
         if verdict is Verdict.GOOD and command.kind is Kind.WRITE:
-            self._durability.on_write_acknowledged(mirrored, fua=_has_fua(value))
+            self._durability.on_write_acknowledged(mirrored, path.array, fua=_has_fua(value))
         if verdict is Verdict.RESCAN:
             path.drop_disk(command.pair)
         path.reattach_when_idle(command.pair)

@@ -13,7 +13,7 @@ from typing import TypeVar
 from unittest.mock import patch
 
 from initiator_shim.initiator.transport import DEFAULT_ISID
-from initiator_shim.resource_agent.ownership import RENEWAL_TIMEOUT_SECONDS
+from initiator_shim.resource_agent.ownership import RENEWAL_TIMEOUT_SECONDS, DiskError
 from storage_model.pair.protection import Protection
 from storage_model.pair.record import PairRecord, is_handover
 from storage_model.pair.request import PairRequest
@@ -22,7 +22,7 @@ from storage_model.pair.timeouts import HOST_PATH_TIMEOUT_SECONDS
 from target.replication.control.arming import Arming
 from target.replication.replica import failover_state
 from tests.chaos.quorum.history import ClusterHistory
-from tests.chaos.quorum.nodes import ChaosCluster, Node
+from tests.chaos.quorum.nodes import QUORUM_LUN, ChaosCluster, Node
 from tests.simulation.arrays import LUNS, PORTAL, SimulatedArray
 from tests.simulation.changes import edit_files
 from tests.simulation.clients import Client
@@ -34,6 +34,7 @@ from tests.simulation.host_machine import SHIM, HostMachine
 from tests.simulation.invariants import Invariant
 from tests.simulation.persistent_faults import Fault, Mode, Part, PersistentFaults
 from tests.simulation.sites import SimulatedSites
+from tests.support.cdbs import SYNCHRONIZE_CACHE
 
 T = TypeVar("T")
 
@@ -50,17 +51,26 @@ _PAIRS = {lun: pair for pair, lun in LUNS.items()}
 
 
 class _CheckedNode(Node):
-    """A node that also reports its writes to the checkers of durability and of resync images."""
+    """A node that also flushes, and reports its writes to the checkers of durability and of resync images."""
 
     def __init__(self, name: str, array: SimulatedArray, sites: SimulatedSites, cluster: ChaosCluster) -> None:
         connect = partial(Client, f"iqn.2026-11.org.pairvol:{name}", DEFAULT_ISID, keepalive=HOST_PATH_TIMEOUT_SECONDS)
         super().__init__(name, array.name, connect(name, SHIM), connect(array.peer, PORTAL), cluster)
         self._durability = Durability(sites.journal, sites.arrays, sites.order)
+        self._commit_share = sites.features.commit_share
+        self._peer = array.peer
 
     async def _write(self, path: Client, lun: int, lba: int, value: int, *, fua: bool) -> None:
         write = self._durability.begin_write(_PAIRS[lun], value)
         await super()._write(path, lun, lba, value, fua=fua)
-        self._durability.on_write_acknowledged(write, fua=fua)
+        array = self.site if path is self._near else self._peer
+        self._durability.on_write_acknowledged(write, array, fua=fua)
+
+        if self._commit_share and lun != QUORUM_LUN and self._random.random() < self._commit_share:
+            covered = self._durability.begin_flush(_PAIRS[lun])
+            with suppress(DiskError):  # the write has succeeded nevertheless
+                await self._send(path, lun, SYNCHRONIZE_CACHE)
+                self._durability.check(covered, array)
 
 
 class NodeMachine(HostMachine):

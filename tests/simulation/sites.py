@@ -24,6 +24,8 @@ class Environment:
         self.network = Network(self.random, self.journal)
         self.network.loop = self.loop = VirtualLoop(self.network.connect, self.network.listen)
         self.journal.clock = self.loop.now
+        self.retired: list[SimulatedArray] = []
+        """The arrays that a new machine has replaced in ``arrays``."""
         self.wall_offset = 1.7e9
         self.clock_errors: dict[str, float] = {}
         """The seconds by which the wall clock of a process is ahead, by its name."""
@@ -59,8 +61,11 @@ class SimulatedSites(Environment):
         """Called with the serial number of an array that has lost power."""
         self.copying_ahead: Callable[[SimulatedArray], None] = lambda array: None
         """Called when an array starts to copy regions to a snapshot ahead of a writer."""
-        for path in self.link:  # higher latencies widen the race windows
-            path.delay = random.choice((0.0003, 0.0003, 0.005, 0.05))
+
+        # Higher latencies widen the race windows. Commits matter most on a link that is slower than a flush.
+        delays = (0.0003, 0.005, 0.005, 0.05) if features.commit_share else (0.0003, 0.0003, 0.005, 0.05)
+        for path in self.link:
+            path.delay = random.choice(delays)
         for array in self.arrays:
             slowness = random.choice((1.0, 1.0, 10.0) if features.needs_arbiter else (1.0, 1.0, 10.0, 40.0))
             array.disk.device.slowness = array.state.device.slowness = slowness

@@ -13,8 +13,10 @@ from tests.simulation.promises import checking_promises
 from tests.simulation.quorum_cluster import QuorumCluster, counting_early_armings
 from tests.simulation.run import Result, run_until_violation, summarize_run, surroundings
 from tests.simulation.sites import SimulatedSites
+from tests.simulation.unnoticed_takeover import UnnoticedTakeover
 from tests.simulation.user_snapshots import UserSnapshots
 
+_Cluster = ActiveActiveCluster | ActivePassiveCluster | QuorumCluster | UnnoticedTakeover
 Script = Callable[[ActiveActiveCluster], Awaitable[None]]
 """A fixed sequence of faults, for situations that random seeds rarely produce."""
 
@@ -66,7 +68,9 @@ def run_quorum_seed(seed: int, *, verbose: bool = False, digest: bool = False, t
     return run_seed(seed, features=draw_quorum_features(seed), verbose=verbose, digest=digest, tail=tail)
 
 
-def _make_cluster(sites: SimulatedSites) -> ActiveActiveCluster | ActivePassiveCluster | QuorumCluster:
+def _make_cluster(sites: SimulatedSites) -> _Cluster:
+    if sites.features.twist is not None:
+        return UnnoticedTakeover(sites)
     if sites.features.has_cluster:
         return QuorumCluster(sites)
     return ActiveActiveCluster(sites) if sites.features.is_active_active else ActivePassiveCluster(sites)
