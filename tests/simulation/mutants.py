@@ -202,9 +202,9 @@ def _vote_sent_before_durable(original: Method) -> Method:
 
 
 def _local_flush(original: Method) -> Method:
-    async def flush_both(self: Any) -> bool:
+    async def flush_both(self: Any, early_reply: Any = None) -> Frame:
         await self._replica.volume.flush()
-        return True
+        return Frame(FrameType.ANSWER)
 
     return flush_both
 
