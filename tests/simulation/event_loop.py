@@ -74,9 +74,14 @@ class Process:
     def pause(self) -> None:
         self.paused = True
 
-    def resume(self) -> None:
-        """Resume the process and schedule the callbacks that were held."""
+    def resume(self, *, reads_first: bool = False) -> None:
+        """Resume the process and schedule the callbacks that were held.
+
+        With ``reads_first``, network events precede the timers that have expired, as after a real ``select``.
+        """
         self.paused = False
+        if reads_first:
+            self._held = deque(sorted(self._held, key=_is_own_timer))
         self._loop.add_ready(self._held)
         self._held.clear()
 
@@ -93,6 +98,10 @@ class Process:
                 task._log_destroy_pending = False  # type: ignore[attr-defined]
                 self.context.copy().run(_close, task.get_coro())
         self.machine.processes.remove(self)
+
+
+def _is_own_timer(handle: asyncio.Handle) -> bool:
+    return isinstance(handle, asyncio.TimerHandle) and handle.when() != -inf
 
 
 def _lag() -> float:

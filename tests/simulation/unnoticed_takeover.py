@@ -33,6 +33,9 @@ from tests.simulation.oracle import Oracle
 from tests.simulation.sites import SimulatedSites
 from tests.support.cdbs import SYNCHRONIZE_CACHE, write_cdb
 
+TWISTS_WITH_RUNNING_CLOCKS = {Twist.REPLACEMENT, Twist.DELETION}
+"""The operator gives up the primary, so the survivor stops writing through. Only the primary's clock protects hosts."""
+
 _COMMITS = 24
 _SURVIVOR_WRITES = 4
 _STEP_SECONDS = 60.0
@@ -90,9 +93,12 @@ class UnnoticedTakeover:
         for _ in range(_SURVIVOR_WRITES):
             await self._within(self._write(survivor), f"hosts cannot write at {survivor.name}")
 
-        process.lag += self._sites.loop.now() - paused_at
-        process.resume()
-        is_flushed = await self._flush(primary)
+        flush = asyncio.create_task(self._flush(primary))
+        await asyncio.sleep(_POLL_SECONDS)
+        if self._twist not in TWISTS_WITH_RUNNING_CLOCKS:
+            process.lag += self._sites.loop.now() - paused_at
+        process.resume(reads_first=True)
+        is_flushed = await flush
         self._journal.outcomes[f"flush at a superseded primary {'GOOD' if is_flushed else 'failed'}"] += 1
 
         self._sites.kill(survivor, power=True)
