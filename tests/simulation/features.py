@@ -132,7 +132,7 @@ class Features:
     @property
     def has_discards(self) -> bool:
         """Whether a host discards blocks at the end of the data volume, which therefore must not grow."""
-        return self.has_snapshots and self.change is None and self.twist is None
+        return self.has_snapshots and self.change is None and not (self.twist or self.has_cluster)
 
     @property
     def data_pairs(self) -> list[str]:
@@ -153,11 +153,16 @@ def _add_commits(features: Features, seed: int) -> Features:
     random = Random(f"commits in {seed}")
     if features.schedule is Schedule.FULL_LINK or features.turned_back or random.random() < 0.6:
         return features
-    if not features.needs_arbiter or random.random() < 0.75:
-        return replace(features, commit_share=random.choice((0.9, 1.0)))
 
-    twisted = make_takeover_features(random.choice(tuple(Twist)), has_cluster=features.has_cluster)
-    return replace(twisted, has_snapshots=features.has_snapshots)
+    if features.needs_arbiter and random.random() >= 0.75:
+        features = make_takeover_features(random.choice(tuple(Twist)), has_cluster=features.has_cluster)
+    else:
+        features = replace(features, commit_share=random.choice((0.9, 1.0)))
+
+    # The copy for a snapshot delays a write at the S-VOL, which an early flush must not overtake.
+    if features.has_cluster or features.twist:
+        features = replace(features, has_snapshots=random.random() < 0.4)
+    return features
 
 
 def make_takeover_features(twist: Twist, *, has_cluster: bool) -> Features:

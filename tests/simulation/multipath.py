@@ -217,7 +217,14 @@ class MultipathHost(HostMachine):
                 (kind,) = random.choices((Kind.READ, Kind.WRITE, Kind.SWAP), weights=(4, 4, 2))
                 await self._run(_Command(pair, random.choice(self.contested[pair]), kind), path)
                 if kind is not Kind.READ and self._is_end_of_commit():
-                    await self._flush(pair, self._choose_path())
+                    await self._commit(pair, self._choose_path())
+
+    async def _commit(self, pair: str, path: HostPath) -> None:
+        """Flush, and sometimes add a series of commits, as a database does."""
+        await self._flush(pair, path)
+        for _ in range(self._random.choice((0, 0, 0, 5))):
+            await self._run(_Command(pair, self._random.choice(self.contested[pair]), Kind.WRITE), path)
+            await self._flush(pair, path)
 
     def _is_end_of_commit(self) -> bool:
         share = self._features.commit_share

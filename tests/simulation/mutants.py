@@ -38,6 +38,7 @@ from target.state.metadata_store import MetadataStore
 from target.volumes.shared_flushes import SharedFlushes
 from target.volumes.unflushed_writes import UnflushedWrites
 from tests.simulation.active_active_mutants import ACTIVE_ACTIVE_MUTANTS
+from tests.simulation.early_flush_mutants import EARLY_FLUSH_MUTANTS
 from tests.simulation.features import LOG
 from tests.simulation.image_mutants import IMAGE_MUTANTS
 from tests.simulation.invariants import Invariant
@@ -573,6 +574,7 @@ MUTANTS = {
         ),
     ),
     **ACTIVE_ACTIVE_MUTANTS,
+    **EARLY_FLUSH_MUTANTS,
     **IMAGE_MUTANTS,
 }
 """The mutants of the replication simulator, by name."""

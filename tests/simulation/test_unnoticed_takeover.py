@@ -2,7 +2,9 @@
 
 import pytest
 
+from target.replication.data_path import p_vol
 from target.replication.data_path.p_vol import PrimaryVolume
+from tests.simulation import unnoticed_takeover
 from tests.simulation.event_loop import PROCESS
 from tests.simulation.features import Twist, make_takeover_features
 from tests.simulation.run import Result
@@ -22,6 +24,7 @@ def test_power_loss_at_the_survivor_loses_no_flushed_write(twist: Twist, has_clu
     results = run_takeovers(twist, has_cluster=has_cluster)
 
     assert [text for result in results for text in result.violations] == []
+    assert any(result.outcomes["early reply used"] for result in results)
     assert twist is not Twist.SWAP or any(result.outcomes["swap in doubt"] for result in results)
 
 
@@ -36,7 +39,21 @@ def test_local_flush_at_the_superseded_primary_is_detected(
         process = PROCESS.get()
         await (self._replica.volume.flush() if process and process.lag else flush(self))
 
+    monkeypatch.setattr(unnoticed_takeover, "TWISTS_WITH_RUNNING_CLOCKS", ())
+    monkeypatch.setattr(p_vol, "must_write_through", lambda replica: False)
     monkeypatch.setattr(PrimaryVolume, "flush", flush_locally_after_a_pause)
 
     results = run_takeovers(twist, has_cluster=has_cluster)
     assert any("could undo write" in text for result in results for text in result.violations)
+
+
+@pytest.mark.xfail(raises=AssertionError, strict=True, reason="the operator must keep such a primary's machine off")
+@pytest.mark.parametrize("twist", [Twist.REPLACEMENT, Twist.DELETION])
+def test_primary_that_was_given_up_while_its_clocks_stood_completes_no_flush(
+    twist: Twist, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(unnoticed_takeover, "TWISTS_WITH_RUNNING_CLOCKS", ())
+    features = make_takeover_features(twist, has_cluster=True)
+
+    for seed in range(60):
+        assert not run_seed(seed, features=features).violations

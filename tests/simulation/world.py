@@ -8,6 +8,7 @@ from tests.simulation.active_passive import ActivePassiveCluster
 from tests.simulation.arrays import substituted
 from tests.simulation.copies_ahead import observing_copies_ahead
 from tests.simulation.discards import DiscardingHost, counting_skips
+from tests.simulation.early_replies import counting_early_replies
 from tests.simulation.features import Features, draw_features, draw_quorum_features
 from tests.simulation.promises import checking_promises
 from tests.simulation.quorum_cluster import QuorumCluster, counting_early_armings
@@ -56,6 +57,7 @@ def run_seed(
         checking_promises(sites),
         counting_skips(sites),
         counting_early_armings(sites),
+        counting_early_replies(sites),
         observing_copies_ahead(sites),
         surroundings(sites, seed, verbose=verbose),
     ):
