@@ -58,6 +58,7 @@ def pair_as_json(status: PairStatus) -> dict[str, object]:
         "stale": bool(status.flags & StatusFlag.STALE),
         "peer_stale": bool(status.flags & StatusFlag.PEER_STALE),
         "host_service": status.host_service.name.lower().replace("_", "-"),
+        "write_through": status.is_writing_through,
         "suspended_at": status.suspended_at or None,
         "stale_lun_sessions": status.stale_lun_sessions,
         "disk_failed": bool(status.flags & StatusFlag.DISK_FAILED),

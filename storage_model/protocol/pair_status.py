@@ -172,7 +172,8 @@ _STATUS = c.Struct(
     "verify" / c.Byte,
     "is_isolated" / c.Flag,
     "is_armed_mirror" / c.Flag,
-    "reserved_tail" / c.Padding(2),
+    "is_writing_through" / c.Flag,
+    "reserved_tail" / c.Padding(1),
     "host_service" / c.Byte,
     "stale_lun_sessions" / c.Int16ub,
     "verified_bytes" / c.Int64ub,
@@ -205,6 +206,7 @@ class PairStatus:
     - ``suspended_at``: when a failure suspended replication, in Unix seconds; 0 if none did or the time is unknown.
     - ``is_isolated``: the array has dropped the link, because it cannot write to its state directory.
     - ``is_armed_mirror``: the quorum disk has armed itself, so ``state`` is PSUS although its writes are mirrored.
+    - ``is_writing_through``: the array has taken over, and flushes each write until the resync starts.
     - ``stale_lun_sessions``: the number of sessions that still know the LUN by its previous WWID. Their commands are
       rejected until an operator reattaches their hosts.
     - ``is_name_shared``: the pair's name also selects other pairs. It is not encoded; see :func:`mark_shared_names`.
@@ -239,6 +241,7 @@ class PairStatus:
     is_active_active: bool = False
     is_isolated: bool = False
     is_armed_mirror: bool = False
+    is_writing_through: bool = False
     host_service: HostService = HostService.READ_WRITE
     is_progress_known: bool = True
     unreadable: Extents = ()

@@ -208,7 +208,7 @@ _ARBITER_DESCRIPTIONS = {
 
 
 def format_owners(units: Sequence[PairUnit]) -> str:
-    """Return a line with the epoch and owner of each quorum pair, and with the arbiter of each pair that has one."""
+    """Return a line with the epoch and owner of each quorum pair, and for each pair's arbiter or write-through."""
     lines = []
     for unit in units:
         status = unit.status
@@ -220,6 +220,8 @@ def format_owners(units: Sequence[PairUnit]) -> str:
             lines.append(f"{status.pair_name}: the arbiter is the witness, but a failover could fail now\n")
         elif status.arbiter:
             lines.append(f"{status.pair_name}: {_ARBITER_DESCRIPTIONS[status.arbiter]}\n")
+        if status.is_writing_through:
+            lines.append(f"{status.pair_name}: writing through since the takeover; slower until the resync starts\n")
     return "".join(lines)
 
 

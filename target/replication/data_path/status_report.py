@@ -11,6 +11,7 @@ from storage_model.pair.record import Restart
 from storage_model.pair.states import Arbiter, PairRole, PairState, Side
 from storage_model.protocol.copy_frames import CopyReport
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState, WorkBytes
+from target.replication.data_path.early_flush import must_write_through
 from target.replication.data_path.host_access import ACCESS_TABLE, Verdict, classify_access
 from target.replication.replica import divergence, failover_state, quorum_state
 
@@ -72,6 +73,7 @@ def build_pair_status(replica: Replica, of_group: Protection | None = None) -> P
         host_service=get_host_service(replica),
         is_isolated=replica.group.is_isolated,
         is_armed_mirror=replica.record.visible_state is not replica.state,
+        is_writing_through=must_write_through(replica),
         is_progress_known=report is not None,
         unreadable=() if report is None else report.unreadable,
         mismatches=replica.record.mismatches,
