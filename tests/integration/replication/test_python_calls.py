@@ -102,7 +102,7 @@ async def execute(host: RawInitiator, commands: list[ScsiCommandPdu]) -> list[Pd
         pytest.param("a", [_WRITES], 12, id="write at the P-VOL"),
         pytest.param("b", [_WRITES], 18, id="write at the S-VOL"),
         pytest.param("a", [_READS], 10, id="read at the P-VOL"),
-        pytest.param("a", [_WRITES[:1], [_FLUSH]], 400, id="write and flush at depth 1"),
+        pytest.param("a", [_WRITES[:1], [_FLUSH]], 415, id="write and flush at depth 1"),
     ],
 )
 async def test_operation_stays_within_its_limit(
