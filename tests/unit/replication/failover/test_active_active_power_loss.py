@@ -78,6 +78,24 @@ async def test_idle_pair_becomes_clean_without_a_host_flush(pair: ActiveActive) 
     assert await read(pair.b, 1) == "idle"
 
 
+@pytest.mark.parametrize("idle_seconds", [1.0])
+async def test_only_the_first_commit_after_a_pause_marks_the_primary_as_clean(pair: ActiveActive) -> None:
+    await write_with_retry(pair, pair.a, 1, "before the pause")
+    await wait_until(lambda: pair.a.disk.record.is_clean, what="the flush of the idle replica")
+
+    flags = []
+    for _ in range(3):
+        assert await write(pair.a, 1, "commit")
+        await pair.a.volume.flush()
+        flags.append(pair.a.disk.record.is_clean)
+    assert flags == [True, False, False]
+
+    await wait_until(lambda: pair.a.disk.record.is_clean, what="the flush of the idle replica")
+    await blackout(pair, pair.a)
+    await wait_until(lambda: failover_state.is_standalone(pair.a.replica), what="a takeover")
+    assert await read(pair.a, 1) == "commit"
+
+
 async def test_flush_does_not_cover_a_write_that_overlaps_it(pair: ActiveActive) -> None:
     assert await write(pair.a, 1, "before")
     for site in (pair.a, pair.b):
