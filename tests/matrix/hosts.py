@@ -1,6 +1,8 @@
 """The hosts of the matrix, and the oracle for the data that they may read."""
 
+import asyncio
 import contextlib
+from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
@@ -94,11 +96,13 @@ class Host:
         self.iqn = f"iqn.2026-11.org.example:{name}"
         self._blocks_per_region = REGION_BYTES // block_bytes
         self._sessions: dict[ManagedSite, IscsiSession] = {}
+        self._login_locks: dict[ManagedSite, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def _connect(self, site: ManagedSite) -> IscsiSession:
-        if site not in self._sessions or self._sessions[site].ended.done():
-            self._sessions[site] = await IscsiSession.connect(*site.address, site.iqn, self.iqn)
-        return self._sessions[site]
+        async with self._login_locks[site]:  # a second login would end the session of the first
+            if site not in self._sessions or self._sessions[site].ended.done():
+                self._sessions[site] = await IscsiSession.connect(*site.address, site.iqn, self.iqn)
+            return self._sessions[site]
 
     def disconnect(self, sites: Iterable[ManagedSite]) -> None:
         """Close the connections to ``sites`` without a logout."""

@@ -7,6 +7,7 @@ from pathlib import Path
 from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import ManagedSite
+from storage_model.pair.states import PairRole
 from storage_model.process.version import PREVIOUS_RELEASE, VERSION
 from storage_model.protocol.hello_frames import VERSIONS
 from target.api.health_report import Level
@@ -14,6 +15,7 @@ from target.testing.harness.processes import ROOT
 from target.testing.harness.waiting import wait_until
 from tests.matrix.hosts import CONFLICT, GOOD, REGION_BYTES, VOLUME_BYTES, Host
 from tests.support.backups import read_all
+from tests.support.cdbs import SYNCHRONIZE_CACHE
 from tests.upgrade.frozen import (
     ACTIVE_ACTIVE,
     ACTIVE_PASSIVE,
@@ -64,7 +66,7 @@ async def check_state_is_served(sites: UpgradeSites, expected: Expected) -> None
 
 
 class Writer:
-    """A multipath host that writes each free block of ``lun`` once, and retries a failed write at the other site."""
+    """A multipath host that writes and flushes each free block of ``lun``, and retries a failure at the other site."""
 
     def __init__(self, sites: UpgradeSites, lun: int) -> None:
         self._sites = sites
@@ -80,11 +82,14 @@ class Writer:
             outcome = ""
             while outcome != GOOD:
                 await asyncio.sleep(WRITE_INTERVAL_SECONDS)
-                outcome, _ = await self._sites.node.send(next(paths), self._lun, cdb, data)
+                site = next(paths)
+                outcome, _ = await self._sites.node.send(site, self._lun, cdb, data)
+                if outcome == GOOD:
+                    outcome, _ = await self._sites.node.send(site, self._lun, SYNCHRONIZE_CACHE)
             self.acknowledged += data
 
     async def until_written(self) -> None:
-        """Wait for ten more acknowledged writes."""
+        """Wait for ten more commits."""
         goal = len(self.acknowledged) + 10 * BLOCK_BYTES
         await wait_until(lambda: len(self.acknowledged) >= goal, what=f"writes to LUN {self._lun}")
 
@@ -97,7 +102,7 @@ class Writer:
 async def check_rolling_upgrade(
     sites: UpgradeSites, expected: Expected, previous_code: Path, order: tuple[str, str]
 ) -> None:
-    """Start the previous release, and follow target/docs/upgrading.md under host writes, at the sites in ``order``."""
+    """Start the previous release, and follow target/docs/upgrading.md under commits, at the sites in ``order``."""
     previous_version = read_version(previous_code)
     assert previous_version.startswith(PREVIOUS_RELEASE)
 
@@ -155,6 +160,36 @@ async def check_rolling_upgrade(
             now = await sites.observe(site, lun)
             assert (now.wwid, now.reservation) == (view.wwid, view.reservation)
             assert now.regions[:FROZEN_REGIONS] == view.regions[:FROZEN_REGIONS]
+
+
+async def check_mixed_takeover(sites: UpgradeSites, previous_code: Path, upgraded: ManagedSite) -> None:
+    """Kill the primary of the active/active volume under commits, while only the site ``upgraded`` has this version."""
+    sites.use_code(previous_code)
+    sites.witness.root = upgraded.root = ROOT
+    await sites.start()
+    await sites.run(sites.berlin, "pair resync ap")
+    await sites.until_healthy()
+    is_at_berlin = (await sites.berlin.status(ACTIVE_ACTIVE)).role is PairRole.P_VOL
+    primary, survivor = sites.both if is_at_berlin else sites.both[::-1]
+
+    writer = Writer(sites, ACTIVE_ACTIVE)
+    try:
+        for _ in range(2):  # long enough for the primary to predict the flushes
+            await writer.until_written()
+        await primary.kill()
+        await writer.until_written()
+        await writer.verify(survivor)
+        status = await survivor.status(ACTIVE_ACTIVE)
+        assert status.role is PairRole.P_VOL and not status.is_writing_through
+
+        await primary.start()
+        await sites.until_healthy()
+        await writer.until_written()
+    finally:
+        writer.task.cancel()
+        await asyncio.wait([writer.task])
+    for site in sites.both:
+        await writer.verify(site)
 
 
 async def check_backups_continue(directory: Path, **roots: Path) -> None:

@@ -18,7 +18,12 @@ from tests.upgrade.frozen import (
     UpgradeSites,
 )
 from tests.upgrade.frozen_backups import unpack_backups
-from tests.upgrade.scenarios import check_backups_continue, check_rolling_upgrade, check_state_is_served
+from tests.upgrade.scenarios import (
+    check_backups_continue,
+    check_mixed_takeover,
+    check_rolling_upgrade,
+    check_state_is_served,
+)
 
 # One pytest-xdist worker runs all tests, because they share the fixed ports.
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("upgrade")]
@@ -52,6 +57,14 @@ async def test_rolling_upgrade_loses_no_write(sites: UpgradeSites, previous_code
     """berlin opens the link, so the order decides which version does that."""
     expected = sites.unpack(PREVIOUS_VERSION)
     await check_rolling_upgrade(sites, expected, previous_code, order)
+
+
+@pytest.mark.parametrize("upgraded", ["berlin", "paris"])
+async def test_takeover_between_versions_loses_no_commit(
+    sites: UpgradeSites, previous_code: Path, upgraded: str
+) -> None:
+    sites.unpack(PREVIOUS_VERSION)
+    await check_mixed_takeover(sites, previous_code, getattr(sites, upgraded))
 
 
 @pytest.mark.parametrize("version", SUPPORTED_VERSIONS, ids=str)
