@@ -16,7 +16,7 @@ from storage_model.pair.timeouts import LINK_REQUEST_TIMEOUT_SECONDS, PEER_TIMEO
 from storage_model.process.input_throttle import lift_throttle
 from storage_model.process.tcp import get_remote_host
 from storage_model.protocol.hello_frames import Hello
-from storage_model.protocol.link_frames import HEADER_LENGTH, MAX_READ_LENGTH, Frame, FrameType
+from storage_model.protocol.link_frames import HEADER_LENGTH, MAX_READ_LENGTH, Frame, FrameType, WriteFlag
 from storage_model.release import Release
 from storage_model.site_names import SiteNames
 from storage_model.volume import Buffer
@@ -395,8 +395,9 @@ class LinkConnection(asyncio.BufferedProtocol):
             self._current_write = frame
             done = owner.write_now(frame)
             # If write_now blocked, the thread that took over the event loop has registered the write as stalled.
-            if self._stalled_requests:
-                owner.untrack_request(self._stalled_requests.pop(frame.request, 0))
+            if self._stalled_requests and (local_id := self._stalled_requests.pop(frame.request, 0)):
+                owner.untrack_request(local_id)
+                frame.flags |= int(WriteFlag.FUA)  # a repetition follows later frames, so an early flush may miss it
             if done:
                 self._link.acknowledge(frame.request)
                 self._schedule_flush()

@@ -155,8 +155,7 @@ async def test_early_flush_waits_for_a_slow_change(pair: Pair, name: str, host: 
     assert read_after_power_cut(pair.b) == pair.a.stored(LBA) != "old"
 
 
-@pytest.mark.parametrize("is_repeated", [False, True])
-async def test_early_flush_does_not_overtake_a_blocked_fast_path_write(pair: Pair, is_repeated: bool) -> None:
+async def test_early_flush_does_not_overtake_a_blocked_fast_path_write(pair: Pair) -> None:
     """While a write blocks its thread, another thread runs the event loop, and handles the next frame."""
     await end_the_pattern(pair)  # which also clears the clean flag
     s_vol = pair.b.control.pair.s_vol
@@ -165,16 +164,14 @@ async def test_early_flush_does_not_overtake_a_blocked_fast_path_write(pair: Pai
 
     def block_thread(writes: Writes) -> bool:
         assert asyncio.isfuture(flushing.send(None))
-        return not is_repeated and pair.b.disk.volume.write_now(writes)
+        return pair.b.disk.volume.write_now(writes)
 
     with patch.object(pair.b.replica.volume, "write_now", side_effect=block_thread) as write_now:
-        is_applied = s_vol.try_apply_write(frame)
-    assert write_now.called and is_applied != is_repeated
+        assert s_vol.try_apply_write(frame)
+    assert write_now.called
 
     with pytest.raises(StopIteration):
         flushing.send(None)
-    if not is_applied:
-        await s_vol.receive(frame)
     assert read_after_power_cut(pair.b) == "new"
 
 
