@@ -221,7 +221,7 @@ def format_owners(units: Sequence[PairUnit]) -> str:
         elif status.arbiter:
             lines.append(f"{status.pair_name}: {_ARBITER_DESCRIPTIONS[status.arbiter]}\n")
         if status.is_writing_through:
-            lines.append(f"{status.pair_name}: writing through since the takeover; slower until the resync starts\n")
+            lines.append(f"{status.pair_name}: writing through after a takeover; slower until the resync starts\n")
     return "".join(lines)
 
 
