@@ -84,7 +84,7 @@ class Durability:
         """Return the arrays whose volumes have the data that the hosts of ``array`` will read from now on."""
         local, peer = sorted(self._arrays, key=lambda each: each.name != array)
         local_record, peer_record = (each.state.records.get(pair, PairRecord()) for each in (local, peer))
-        sources = [local] if _is_source(local_record, local.serial) else []
+        sources = [local] if _is_source(local_record, local.serial) or local_record.is_s_vol_writable else []
 
         # An array with another WWID has another disk, and one with an older epoch has yet to learn of a change.
         ours = local_record.basis
@@ -100,8 +100,8 @@ class Durability:
 
 
 def _is_source(record: PairRecord, serial: str) -> bool:
-    """Return True if the array has an unpaired volume, a writable S-VOL, or a P-VOL that needs no data of the S-VOL."""
+    """Return True if the array has an unpaired volume, or a P-VOL that needs no data of the S-VOL."""
     role = record.committed.role_at(serial)
     if role is PairRole.P_VOL:
         return record.is_complete(serial)
-    return role is PairRole.SMPL or record.is_s_vol_writable
+    return role is PairRole.SMPL

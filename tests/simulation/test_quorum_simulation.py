@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.simulation.features import draw_quorum_features
 from tests.simulation.world import run_quorum_seed
 from tests.support.campaigns import sampled
 
@@ -11,7 +12,9 @@ def test_seed_passes(seed: int) -> None:
     result = run_quorum_seed(seed)
 
     assert not result.violations
-    assert result.outcomes["service starts"] and result.outcomes["writes"]
+    assert result.checked
+    if draw_quorum_features(seed).twist is None:  # the others have no cluster nodes
+        assert result.outcomes["service starts"] and result.outcomes["writes"]
 
 
 @pytest.mark.slow
