@@ -38,6 +38,7 @@ _OPAQUE = frozenset(
 )
 """Names of types that are not traversed. Their mutable state is listed explicitly among the roots."""
 _IGNORED_ATTRIBUTES = {
+    "SecondaryVolume": frozenset({"_pending_writes"}),  # keyed by address; the handlers have the same frames
     "BackgroundTasks": frozenset({"_tasks"}),  # only keeps tasks alive; they are traversed elsewhere
     # The bitmap is saved immediately, no block is unreadable, and no period ends or checkpoint becomes due.
     "DirtyRegions": frozenset(
