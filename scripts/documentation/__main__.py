@@ -10,7 +10,7 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from scripts.documentation.navigation import Navigation, find_pages
+from scripts.documentation.navigation import INDEX, Navigation, find_pages
 from scripts.documentation.sources import write_sources
 from target.testing.harness.processes import ROOT
 
@@ -58,10 +58,10 @@ def main() -> None:
         help=f"then serve the site at 127.0.0.1 (default port: {DEFAULT_PORT})",
     )
     arguments = parser.parse_args()
-    navigation = Navigation.from_readme(ROOT / "README.md", find_pages(ROOT))
+    navigation = Navigation.from_index(ROOT, find_pages(ROOT))
     if navigation.missing:
         names = ", ".join(str(each.relative_to(ROOT)) for each in navigation.missing)
-        sys.exit(f"scripts/docs: not in the navigation: {names}; add a link to the Documentation section of README.md")
+        sys.exit(f"scripts/docs: not in the navigation: {names}; add a link to {INDEX}")
     build(navigation)
     print(f"scripts/docs: built {SITE / 'index.html'}")
     if arguments.serve is not None:

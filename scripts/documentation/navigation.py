@@ -1,4 +1,4 @@
-"""The navigation of the site, derived from the list in the Documentation section of the README."""
+"""The navigation of the site, derived from the list in the manual's index."""
 
 import re
 from collections.abc import Iterable
@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
+INDEX = "target/docs/index.md"
 _FOLDERS = ("target", "initiator_shim", "storage_model", "scripts", "tests", "findings", ".github")
 _GROUP = re.compile(r"^- \*\*(.+?):\*\*(.*(?:\n .*)*)", re.MULTILINE)
 _PAGE_LINK = re.compile(r"\]\(([^):#]+\.md)\)")
@@ -29,20 +30,21 @@ class Navigation:
     """The pages that have no place."""
 
     @classmethod
-    def from_readme(cls, readme: Path, pages: Iterable[Path]) -> Self:
-        """Read the items ``- **CAPTION:** LINKS``. A page that is listed twice keeps its first place."""
-        section = readme.read_text().partition("\n## Documentation\n")[2].partition("\n## ")[0]
-        groups: dict[str, list[Path]] = {}
-        listed: set[Path] = set()
-        for caption, text in _GROUP.findall(section):
+    def from_index(cls, root: Path, pages: Iterable[Path]) -> Self:
+        """Read the index's items ``- **CAPTION:** LINKS``. A page that is listed twice keeps its first place."""
+        home = root / "README.md"
+        index = root / INDEX
+        groups = {"Contents": [index]}
+        listed = {index}
+        for caption, text in _GROUP.findall(index.read_text()):
             for link in _PAGE_LINK.findall(text):
-                page = readme.parent / link
+                page = (index.parent / link).resolve()
                 if page.exists() and page not in listed:  # Sphinx reports a broken link
                     groups.setdefault(caption, []).append(page)
                     listed.add(page)
-        unlisted = [page for page in pages if page != readme and page not in listed]
+        unlisted = [page for page in pages if page != home and page not in listed]
         parents = {page: parent for page in unlisted if (parent := _find_parent(page, listed))}
-        return cls(readme, groups, parents, [page for page in unlisted if page not in parents])
+        return cls(home, groups, parents, [page for page in unlisted if page not in parents])
 
     @property
     def pages(self) -> list[Path]:

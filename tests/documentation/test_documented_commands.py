@@ -33,7 +33,7 @@ COMMAND_SECONDS = 120.0
 READY_SECONDS = 20.0
 COMMANDS = ("sh", "console", "python")
 NOT_RUN = {
-    "README.md": 2,
+    "README.md": 1,
     "scripts/README.md": 1,
     "target/docs/automation.md": 1,
     "target/docs/multipath.md": 2,

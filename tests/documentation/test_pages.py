@@ -91,11 +91,12 @@ def test_first_commands_of_the_readme_are_the_ones_that_ci_runs() -> None:
     assert tuple(first.text.splitlines()) == README_COMMANDS
 
 
-def test_user_pages_are_one_link_from_the_readme_and_all_pages_two() -> None:
-    readme = {ROOT / "README.md"}
-    direct = _linked_pages(readme)
-    assert set((ROOT / "target/docs").glob("*.md")) <= direct
-    assert readme | direct | _linked_pages(direct) == {each.path for each in pages()}
+def test_user_pages_are_one_link_from_the_index_and_all_pages_two() -> None:
+    index = {ROOT / "target/docs/index.md"}
+    direct = _linked_pages(index)
+    assert index <= _linked_pages({ROOT / "README.md"})
+    assert set((ROOT / "target/docs").glob("*.md")) <= index | direct
+    assert index | direct | _linked_pages(direct) == {each.path for each in pages()}
 
 
 def test_source_map_lists_every_package_with_existing_files() -> None:

@@ -1,4 +1,4 @@
-"""``scripts/screenshot``: the README's pictures of the web UI and of ``pairvol status``, taken from real sites."""
+"""``scripts/screenshot``: the manual's pictures of the web UI and of ``pairvol status``, taken from real sites."""
 
 import argparse
 import asyncio
@@ -180,7 +180,7 @@ async def draw_status(directory: Path) -> bytes:
 def main() -> None:
     parser = argparse.ArgumentParser(
         prog="scripts/screenshot",
-        description="Retake the README's picture of the web UI. The machine should be idle, or the latencies are high.",
+        description="Retake the manual's picture of the web UI. The machine should be idle, or the latencies are high.",
     )
     parser.add_argument("--seconds", type=float, default=133, help="duration of the load (default: %(default)s)")
     parser.add_argument("--status", action="store_true", help="retake the picture of pairvol status instead")

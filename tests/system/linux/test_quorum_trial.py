@@ -1,4 +1,4 @@
-"""The trial of ``quorum-disk.md`` and the README: two Linux hosts race for the quorum disk of one ``pairvol run``."""
+"""The trial of ``quorum-disk.md``: two Linux hosts race for the quorum disk of one ``pairvol run``."""
 
 import asyncio
 import re
@@ -56,12 +56,5 @@ async def test_linux_hosts_race_and_challenge(
         trace = lab.log.read_text()
 
     assert "LUN 0 LOGICAL UNIT RESET: COMPLETE" in trace
-    for name in "README.md", "target/docs/quorum-disk.md":
-        for line in re.findall("^… (?:array|shim) at .*", page(name).text, re.MULTILINE):
-            assert is_printed(line, trace), f"{name} shows {line!r}, not\n{trace}"
-
-
-def test_readme_shows_commands_of_the_trial() -> None:
-    trial = " ".join(page("target/docs/quorum-disk.md").text.split())
-    for line in re.findall(r"^(?:lab|node\d)\$ .*", page("README.md").text, re.MULTILINE):
-        assert line in trial
+    for line in re.findall("^… (?:array|shim) at .*", page("target/docs/quorum-disk.md").text, re.MULTILINE):
+        assert is_printed(line, trace), f"the page shows {line!r}, not\n{trace}"
