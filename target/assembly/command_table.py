@@ -24,7 +24,7 @@ from target.management.commands import (
     volume_facts,
     witness,
 )
-from target.management.commands.volume import accept, add, grow, image_import, move, remove
+from target.management.commands.volume import accept, add, grow, move, remove
 from target.management.commands.volume import set as volume_set
 from target.management.execution import context
 from target.management.execution.context import CommandHandler, Handlers, Intent, Operation, Step
@@ -34,7 +34,6 @@ _MODULES = (
     accept,
     add,
     api_access,
-    image_import,
     configuration,
     context,
     exports,

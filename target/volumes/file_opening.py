@@ -14,7 +14,7 @@ from storage_model.shell import format_command
 from target.volumes.allocation import allocate_missing
 from target.volumes.block_device import check_device, device_volume_id, is_block_device, is_missing_device
 from target.volumes.file_system import is_open_for_writing, sync_parent_directory
-from target.volumes.image_formats import SIGNATURE_BYTES, identify_container
+from target.volumes.image_formats import SIGNATURE_BYTES, check_raw_header
 from target.volumes.path_errors import explain_open_error, explain_read_only_mode
 from target.volumes.volume_identity import read_volume_id
 
@@ -27,7 +27,7 @@ def open_descriptor(path: Path, create: bool, read_only: bool, *, is_exclusive: 
     if is_missing_device(path) or is_block_device(path):  # O_EXCL rejects a mounted device, and prevents mounting
         flags = flags & ~os.O_CREAT | (os.O_EXCL if is_exclusive else 0)
     elif is_exclusive and not read_only:
-        check_no_other_writer(path)
+        _check_no_other_writer(path)
     try:
         return os.open(path, flags, 0o600)
     except OSError as error:
@@ -43,7 +43,7 @@ def persist_new_file(descriptor: int, path: Path) -> None:
         raise UserError(f"volume file {path}: cannot be synced: {error.strerror}", fix="check its disk") from None
 
 
-def check_no_other_writer(path: Path) -> None:
+def _check_no_other_writer(path: Path) -> None:
     """Raise UserError if a program without an array's lock, such as tgtd or QEMU, has the file open for writing."""
     with suppress(OSError), open(os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK), "rb") as file:
         if is_open_for_writing(file.fileno()):
@@ -61,16 +61,7 @@ def _check_is_raw(descriptor: int, path: Path, *, has_right_size: bool) -> None:
     """
     if has_right_size and read_volume_id(path, descriptor) is not None:
         return
-
-    if container := identify_container(os.pread(descriptor, SIGNATURE_BYTES, 0), path, f"volume file {path}"):
-        fix = f"convert it with {container.format_conversion(path)}"
-        if container.can_import:
-            fix = format_command("import it with pairvol volume add NAME --from {} --local", path)
-        raise UserError(
-            f"volume file {path}: it is a {container.name} image,"
-            " and hosts would see the container instead of its data",
-            fix=f"{fix}, or serve it with qemu-nbd",
-        )
+    check_raw_header(os.pread(descriptor, SIGNATURE_BYTES, 0), path)
 
 
 def lock_and_size(

@@ -4,7 +4,6 @@
 an array must recognize these files without it.
 """
 
-from dataclasses import dataclass
 from pathlib import PurePath
 
 from storage_model.errors import UserError
@@ -12,41 +11,19 @@ from storage_model.shell import format_command
 
 SIGNATURE_BYTES = 512
 """The length of the start of a file that contains every signature."""
-
-
-@dataclass(frozen=True, slots=True)
-class Container:
-    """An image format other than raw. ``driver`` is the name of QEMU's block driver."""
-
-    name: str
-    driver: str
-
-    @property
-    def can_import(self) -> bool:
-        return self in (QCOW2, VMDK)
-
-    def format_conversion(self, path: PurePath) -> str:
-        """Return the command that converts the image. It names the driver, because QEMU takes a fixed VHD for raw."""
-        return format_command("qemu-img convert -f {} -O raw {} FILE", self.driver, path)
-
-
-QCOW2 = Container("qcow2", "qcow2")
-VMDK = Container("VMDK", "vmdk")
-_VHD = Container("VHD", "vpc")
-_VHD_COOKIE = b"conectix"
 _CONTAINERS = (
-    (0, b"QFI\xfb\0\0\0\x01", Container("qcow", "qcow")),
-    (0, b"QFI\xfb", QCOW2),
-    (0, b"QED\0", Container("QED", "qed")),
-    (0, b"KDMV", VMDK),
-    (0, b"# Disk DescriptorFile", VMDK),
-    (0, _VHD_COOKIE, _VHD),
-    (0, b"vhdxfile", Container("VHDX", "vhdx")),
-    (64, b"\x7f\x10\xda\xbe", Container("VDI", "vdi")),
-    (0, b"WithoutFreeSpace", Container("Parallels", "parallels")),
-    (0, b"WithouFreSpacExt", Container("Parallels", "parallels")),
+    (0, b"QFI\xfb\0\0\0\x01", "qcow", "qcow"),
+    (0, b"QFI\xfb", "qcow2", "qcow2"),
+    (0, b"QED\0", "QED", "qed"),
+    (0, b"KDMV", "VMDK", "vmdk"),
+    (0, b"# Disk DescriptorFile", "VMDK", "vmdk"),
+    (0, b"conectix", "VHD", "vpc"),
+    (0, b"vhdxfile", "VHDX", "vhdx"),
+    (64, b"\x7f\x10\xda\xbe", "VDI", "vdi"),
+    (0, b"WithoutFreeSpace", "Parallels", "parallels"),
+    (0, b"WithouFreSpacExt", "Parallels", "parallels"),
 )
-"""The offset and the bytes of each signature, and its format."""
+"""The offset and the bytes of each signature, the name of its format, and that of QEMU's block driver."""
 _ARCHIVES = (
     (0, b"\x1f\x8b\x08", "compressed with gzip", "gzip -dc {} >FILE"),
     (0, b"\xfd7zXZ\0", "compressed with xz", "xz -dc {} >FILE"),
@@ -60,18 +37,18 @@ _ARCHIVES = (
 """The offset and the bytes of each signature, a description, and the command that unpacks the file."""
 
 
-def identify_container(header: bytes, path: PurePath, label: str) -> Container | None:
-    """Return the image format of the file that starts with ``header``, if any. Raises UserError for an archive."""
-    for offset, signature, container in _CONTAINERS:
+def check_raw_header(header: bytes, path: PurePath) -> None:
+    """Raise UserError if the volume file ``path``, which starts with ``header``, is an archive or not a raw image."""
+    for offset, signature, name, driver in _CONTAINERS:
         if header.startswith(signature, offset):
-            return container
+            conversion = format_command("qemu-img convert -f {} -O raw -t writeback {} FILE", driver, path)
+            raise UserError(
+                f"volume file {path}: it is a {name} image, and hosts would see the container instead of its data",
+                fix=f"check it (see importing.md), convert it with {conversion}, and use FILE in its place;"
+                " or serve it with qemu-nbd",
+            )
+
     for offset, signature, description, command in _ARCHIVES:
         if header.startswith(signature, offset):
-            fix = f"first unpack it with {format_command(command, path)}"
-            raise UserError(f"{label}: it is {description}", fix=fix)
-    return None
-
-
-def identify_footer(last_sector: bytes) -> Container | None:
-    """Return the format of an image without a header, if any. A fixed VHD is raw data, followed by one sector."""
-    return _VHD if last_sector.startswith(_VHD_COOKIE) else None
+            fix = f"first unpack it with {format_command(command, path)} (see importing.md)"
+            raise UserError(f"volume file {path}: it is {description}", fix=fix)

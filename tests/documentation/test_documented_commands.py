@@ -50,6 +50,7 @@ _SYSTEM_PAGES = (
     "target/docs/ceph.md",
     "target/docs/backup.md",
     "target/docs/decommissioning.md",
+    "target/docs/importing.md",
     "target/docs/migrating.md",
     "target/docs/moving.md",
     "target/docs/pacemaker.md",

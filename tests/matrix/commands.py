@@ -307,7 +307,7 @@ INVOCATIONS = [
     Invocation("volume-add", "volume add new 1M {kind}", _has_volume("new"), kinds=MANAGED),
     Invocation(
         "volume-import",
-        "volume add new --from {directory}/image.raw {kind}",
+        "volume add new --file {directory}/image.raw {kind}",
         _has_volume("new"),
         prepare=_write_image,
         kinds=MANAGED,

@@ -48,8 +48,28 @@ DELIBERATE_BREAKS = {
     # On joined sites, volume add no longer defaults to a local volume. No array sends this request to its peer.
     'api /v1/volume/add.request.mode: enum = "local"': "api /v1/volume/add.request.mode: enum | null = null",
     'link VolumeAddRequest.mode: Mode = "local"': "link VolumeAddRequest.mode: Mode | none = null",
+    # volume add no longer imports images. No array stores these fields, and it refuses a request that has one.
+    "api /v1/volume/add.request.image: null | string = null": None,
+    'api /v1/volume/add.result.image: string = ""': None,
+    "api /v1/volume/add.result.image_warnings: array = []": None,
+    "api /v1/volume/add.result.image_warnings[]: string": None,
+    'api /v1/volume/set.result.image: string = ""': None,
+    "api /v1/volume/set.result.image_warnings: array = []": None,
+    "api /v1/volume/set.result.image_warnings[]: string": None,
+    'api /v1/backup/promote.result.added[].image: string = ""': None,
+    "api /v1/backup/promote.result.added[].image_warnings: array = []": None,
+    "api /v1/backup/promote.result.added[].image_warnings[]: string": None,
+    'api /v1/backup/restore.result.added[].image: string = ""': None,
+    "api /v1/backup/restore.result.added[].image_warnings: array = []": None,
+    "api /v1/backup/restore.result.added[].image_warnings[]: string": None,
+    "link VolumeAddRequest.image: none | str = null": None,
+    'link VolumeResult.image: str = ""': None,
+    "link VolumeResult.image_warnings: vartuple(str) = []": None,
 }
-"""The facts of the previous release that were replaced without a new number. The changelog must announce each."""
+"""The facts of the previous release that were replaced, or removed (None), without a new number.
+
+The changelog must announce each.
+"""
 
 _AREAS = {
     r"storage_model\.formats(\.Request)?$": ("link",),
@@ -98,7 +118,8 @@ def _find_areas(qualified_name: str) -> tuple[str, ...]:
 
 def find_changes(frozen: Collection[str], current: dict[str, Fact], area: str) -> list[str]:
     """Return the incompatible differences in ``area``, as lines that start with - or +."""
-    old = {DELIBERATE_BREAKS.get(line, line) for line in frozen if line.startswith(f"{area} ")}
+    expected = (DELIBERATE_BREAKS.get(line, line) for line in frozen if line.startswith(f"{area} "))
+    old = {line for line in expected if line is not None}
     owners = {re.split(r"[ .:]", line)[1] for line in old}
     added = [
         f"+ {line}"

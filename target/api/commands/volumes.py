@@ -33,7 +33,7 @@ class VolumeAddRequest(SettingsRequest, frozen=True):
     """Local at a single site. Joined sites require it for a new volume, unless ``group`` or an option implies it."""
     lun: int | None = None
     block: int | str | None = None
-    """By default 512, or the block size of the partition table in ``image``."""
+    """By default 512."""
     physical: int | str | None = None
     """Like ``block``, a number of bytes or the text of the option."""
     full: bool = False
@@ -48,8 +48,6 @@ class VolumeAddRequest(SettingsRequest, frozen=True):
     """The WWID that the data in ``file`` had at another target, as ``multipath -ll`` shows it."""
     identity: str | None = None
     """In place of ``wwid``, the disk's whole identity, as the CLI encodes it from the file of ``--identity``."""
-    image: str | None = None
-    """A raw, qcow2 or VMDK file, whose data is copied to the new volume."""
     inherit_mode: bool = False
     """True to take the mode of ``group`` in place of ``mode``, if that group exists and is replicated."""
 
@@ -118,10 +116,6 @@ class VolumeResult(VolumeSummary, frozen=True, kw_only=True):
     state: str | None = None
     is_protected: bool = False
     warning: str = ""
-    image: str = ""
-    """The format, block size and content of the image that the command has imported."""
-    image_warnings: tuple[str, ...] = ()
-    """The problems of that image which ``force`` has accepted."""
     group_volumes: tuple[str, ...] = ()
     """All volumes of the group, if the command applied to them all. The other fields then describe one of them."""
     has_new_group: bool = False

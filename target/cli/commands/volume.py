@@ -1,7 +1,6 @@
 """The commands of ``pairvol volume``. [IO]"""
 
 import argparse
-import os
 from functools import partial
 from typing import Any
 
@@ -61,6 +60,7 @@ _ENCRYPTION_ADVICE = {"--encrypted": "--file, with a store on an encrypted devic
 _IDENTITY_ADVICE = dict.fromkeys(
     ("--vendor", "--product", "--serial"), "--identity for a migrated disk, or pairvol serve --volume for a test disk"
 )
+_IMPORT_ADVICE = {"--from": "qemu-img convert to copy the image to a raw file, and then --file (see importing.md)"}
 _ADD_EPILOG = """\
 --quorum, --auto-failover and --fence need two sites, and imply --active-passive unless you give another mode.
 A volume without a mode takes that of an existing --group. Otherwise a single site adds a local volume, and joined sites
@@ -75,7 +75,7 @@ device at the other site, first add the volume there with --file and --local.
 examples:
   pairvol volume add db 100G --active-active --group shop
   pairvol volume add quorum 16M --quorum --group cluster
-  pairvol volume add vm --from vm.qcow2 --active-passive
+  pairvol volume add vm --file /srv/vm.img --active-passive
   pairvol volume add old --file /dev/vg0/old --local"""
 
 _SET_EPILOG = """\
@@ -166,16 +166,14 @@ def _add_set_arguments(parser: argparse.ArgumentParser) -> None:
 def _add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of ``volume add``."""
     parser.add_argument("name", metavar="NAME", help="name of the volume")
-    parser.add_argument(
-        "size", metavar="SIZE", nargs="?", help="size, such as 100G (default: that of the image or existing store)"
-    )
+    parser.add_argument("size", metavar="SIZE", nargs="?", help="size, such as 100G (default: that of the store)")
     _add_setting_arguments(parser, "the volume's name")
 
     disk = parser.add_argument_group("disk properties")
     disk.add_argument("--lun", type=int, metavar="N", help="LUN (default: the first that is unused at both sites)")
     disk.add_argument("--full", action="store_true", help="allocate all space now (default: thin provisioning)")
     disk.add_argument("--quorum", action="store_true", help="make it a quorum disk")
-    disk.add_argument("--block", metavar="512|4096", help="block size (default: 512, or that of the image)")
+    disk.add_argument("--block", metavar="512|4096", help="block size (default: 512)")
     disk.add_argument("--physical", metavar="SIZE", help="physical block size")
 
     store = parser.add_argument_group("backing store")
@@ -186,10 +184,7 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     store.add_argument("--ceph-user", metavar="NAME", help="Ceph user")
     store.add_argument("--write-protected", action="store_true", help="serve an existing store read-only")
 
-    migration = parser.add_argument_group("import and migration")
-    migration.add_argument(
-        "--from", dest="image", type=os.path.abspath, metavar="IMAGE", help="copy a raw, qcow2 or VMDK image"
-    )
+    migration = parser.add_argument_group("migration")
     text = "with --file, keep the WWID, vendor, product, serial number and block sizes that the disk had at another"
     text += " target; PROFILE is the output of pairvol capture --keep-identifiers"
     migration.add_argument("--identity", metavar="PROFILE", help=text)
@@ -239,8 +234,6 @@ def _list_details(result: VolumeResult) -> list[str]:
     rows = [("LUN", result.lun), ("WWID", result.wwid)]
     rows += [(site.site, url) for site in result.sites for url in site.urls]
     rows += [("store", f"{site.file} at {site.site}") for site in result.sites]
-    if result.image:
-        rows.append(("image", result.image))
     width = max(len(label) for label, _ in rows)
     return [f"  {label:{width}}  {value}" for label, value in rows]
 
@@ -257,7 +250,6 @@ def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
     if result.has_new_group:
         lines.append(f"created the new group {result.group}, which has only this volume")
     lines += result.wwid_changes.list_steps()
-    lines += [f"warning: {warning}" for warning in result.image_warnings]
 
     if result.state == ARMED:
         lines.append(f"{result.state}: the next RESERVE through a shim wins the quorum disk")
@@ -420,7 +412,8 @@ COMMANDS = [
         | _SIZE_ADVICE
         | _TEST_SETTING_ADVICE
         | _ENCRYPTION_ADVICE
-        | _IDENTITY_ADVICE,
+        | _IDENTITY_ADVICE
+        | _IMPORT_ADVICE,
     ),
     array_command(VOLUME_LIST, "list the volumes of this site", _format_list, _add_list_arguments, sites=SiteRule.ANY),
     array_command(

@@ -44,11 +44,9 @@ def _list_store_needs(account: ServiceAccount, request: JsonObject) -> list[Need
 
 def _list_volume_needs(account: ServiceAccount, request: JsonObject, *, has_size: bool = False) -> list[Need]:
     needs = []
-    if image := request.get("image"):
-        needs.append(Need(image, PathUse.INPUT, is_temporary=True))
     if (file := request.get("file")) and not is_url(file):
         use = PathUse.PROTECTED_VOLUME if request.get("write_protected") else PathUse.VOLUME
-        needs.append(Need(file, use, may_create=has_size or bool(image or request.get("size"))))
+        needs.append(Need(file, use, may_create=has_size or bool(request.get("size"))))
     if request.get("rbd"):
         needs += list_ceph_needs(account, request.get("ceph_conf"), request.get("ceph_user"))
     return needs

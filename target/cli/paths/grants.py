@@ -345,7 +345,7 @@ async def granted_for_command(
 ) -> AsyncIterator[None]:
     """Give the array's user access to the paths in ``needs`` for the command in the block. Raises UserError.
 
-    If the command succeeds, the grants that are not temporary stay. They also stay if the outcome is unknown, because
+    If the command succeeds, and is not a dry run, the grants stay. They also stay if the outcome is unknown, because
     the command may then continue in the array.
     """
     process = os.getpid()
@@ -353,7 +353,7 @@ async def granted_for_command(
     try:
         async with open_grants(installation) as grants:
             for need in needs:
-                await grants.add(replace(need, is_temporary=need.is_temporary or is_dry_run), Holder.COMMAND, process)
+                await grants.add(replace(need, is_temporary=is_dry_run), Holder.COMMAND, process)
 
         is_refused = False
         yield

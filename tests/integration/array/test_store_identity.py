@@ -210,7 +210,7 @@ async def test_container_is_refused_unless_a_host_has_written_it_to_a_volume(tmp
         await array.units[0].volume.write(0, header)
     async with running(tmp_path) as array:
         assert "v" in array.volumes
-        with pytest.raises(UserError, match=r"other\.img: it is a qcow2 image, .* volume add NAME --from"):
+        with pytest.raises(UserError, match=r"other\.img: it is a qcow2 image, .* qemu-img convert -f qcow2"):
             await reload_array(array, make_config(tmp_path, FILE + OTHER))
 
 

@@ -99,7 +99,7 @@ async def test_read_only_token_changes_nothing_and_sees_no_secret(site: ManagedS
 async def test_token_cannot_name_a_path_or_a_store_of_the_machine(site: ManagedSite, tmp_path: Path) -> None:
     api = connect_api(await enable_api(site), await add_token(site, "admin"))
     path = str(tmp_path / "disk.img")
-    stores = {"file": path}, {"image": path}, {"nbd": "nbd://127.0.0.1"}, {"rbd": "a/b"}, {"ceph_conf": path}
+    stores = {"file": path}, {"nbd": "nbd://127.0.0.1"}, {"rbd": "a/b"}, {"ceph_conf": path}
     for store in stores:
         assert await find_error(api, "volume add", name="db", size="1M", **store) is ErrorCode.FORBIDDEN, store
     assert await find_error(api, "site set --store", store=str(tmp_path)) is ErrorCode.FORBIDDEN

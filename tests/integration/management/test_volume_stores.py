@@ -143,3 +143,10 @@ async def test_array_starts_after_a_stop_during_the_addition_of_an_unusable_stor
     await arrays.a.start()
     assert (await arrays.a.write(0, 0, DATA)).status == 0
     assert "volume new (LUN 1) is offline" in arrays.a.log
+
+
+async def test_request_for_an_import_is_refused_and_adds_no_empty_volume(arrays: HandWrittenSites) -> None:
+    """A client of release 0.5.0 can send ``image``."""
+    with pytest.raises(UserError, match="unknown field `image`"):
+        await add(arrays.a, "vm", "1M", mode="local", image="/srv/vm.qcow2")
+    assert not await list_usage(arrays.a)

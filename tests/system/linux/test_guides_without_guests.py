@@ -65,8 +65,6 @@ async def sites(tmp_path: Path, require_root: None, require_tool: Callable[[str]
 
 async def test_image_backup_is_restored_at_both_sites(sites: GuideReader) -> None:
     await sites.follow("running-two-sites", "Set up two sites")
-    await sites.run_io("berlin", 0, "write -P 0x55 510 1")  # the signature of an MBR, which the import recognizes
-    await sites.run_io("berlin", 0, "write -P 0xaa 511 1")
     await sites.run_io("berlin", 0, "write -P 1 1M 1M")
     for command in list_commands("snapshots", "Create, list and delete"):
         if "snapshot list" in command.text:

@@ -290,7 +290,6 @@ def test_array_reaches_only_granted_paths_and_names_the_command_for_others(
     assert set(re.findall(r"Cap(?:Prm|Eff|Inh|Amb):\t(\w+)", status)) == {f"{1 << 28:016x}"}  # CAP_LEASE
     for number, (options, grant) in enumerate(
         [
-            ("--from /etc/shadow", "--read-only /etc/shadow"),
             ("--file /etc/shadow --write-protected", "--read-only /etc/shadow"),
             (f"--file {private}", private),
             ("--file /dev/sdb", "/dev/disk/by-id/wwn-0x5000"),
@@ -390,27 +389,6 @@ async def test_replica_moves_to_a_granted_file_and_loses_the_old_one(
         await wait_until(lambda: not list_grants(machine), within=TIMEOUT_SECONDS, what="the revocation")
     finally:
         await paris.kill()
-
-
-async def test_image_is_granted_only_for_its_import(machine: Machine, port: int) -> None:
-    """The machine has no qemu-img, so a script that copies raw images stands in for it."""
-    program = [
-        "#!/bin/sh",
-        "for last; do source=$target; target=$last; done",
-        "grep CapEff /proc/self/status >/var/tmp/qemu-img",
-        '[ $1 != measure ] || exec stat -c "required size: %s" $target',
-        '[ $1 != dd ] || exec dd "$source" "$target"',
-        "exec dd if=$source of=$target conv=notrunc",
-    ]
-    machine.write("/usr/local/bin/qemu-img", "\n".join(program), "755")
-    image = f"/home/{USER}/image.raw"
-    (machine.root / image[1:]).write_bytes(DATA)
-    machine.run(f"chmod 600 {image}; {init_command(port)}")
-    machine.run("sudo pairvol volume add data --lun 0 --from image.raw --file /srv/imported.img --force", user=USER)
-    machine.run(f"pairvol host add {HOST} --no-chap --volume data; pairvol volume add copy --from {image} --force")
-    await assert_data(port)
-    assert not int(machine.run("cut -f2 /var/tmp/qemu-img"), 16) & 1 << 1  # CAP_DAC_OVERRIDE
-    assert list_grants(machine) == ["/srv/imported.img"] and not can_reach(machine, image)
 
 
 async def test_accepted_reload_is_in_force_when_systemctl_returns(machine: Machine, port: int) -> None:

@@ -146,13 +146,12 @@ async def test_dry_run_and_refusal_change_nothing(machine: Machine) -> None:
     assert machine.describe() == before and not machine.problems
 
 
-async def test_command_with_an_unknown_outcome_keeps_its_volume_but_not_its_image(machine: Machine) -> None:
+async def test_command_with_an_unknown_outcome_keeps_its_volume(machine: Machine) -> None:
     new = machine.private / "new"
-    image = Need(str(machine.old), PathUse.INPUT, is_temporary=True)
     with pytest.raises(UserError):
-        await machine.run(volume(new), image, error=UserError("lost", code=ErrorCode.UNREACHABLE))
+        await machine.run(volume(new), error=UserError("lost", code=ErrorCode.UNREACHABLE))
     await machine.record()  # as during a move, which records the file last
-    assert can("-w", new) and is_placeholder(new) and not can("-r", machine.old)
+    assert can("-w", new) and is_placeholder(new)
 
 
 async def test_grant_ends_with_its_volume_and_leaves_the_data_and_other_grants(machine: Machine) -> None:
@@ -273,7 +272,7 @@ async def test_companions_of_root_stay_granted_until_their_volume_ends(machine: 
     assert machine.describe() == before and not os.listxattr(companions[1])
 
 
-async def test_killed_command_keeps_its_volume_but_not_its_image(machine: Machine) -> None:
+async def test_killed_command_keeps_its_volume_but_no_temporary_grant(machine: Machine) -> None:
     new = machine.private / "new"
     unused_process = 1 << 23  # above PID_MAX_LIMIT
     async with open_grants(machine.installation) as grants:
