@@ -6,6 +6,7 @@ from pathlib import Path
 from storage_model.errors import ErrorCode, UserError
 from storage_model.options.token import VaultToken
 from storage_model.shell import format_command
+from target.api.local_fields import explain_local_only
 from target.backup.data_path.transport import VaultClient
 from target.backup.model.protocol import VaultAccess
 from target.backup.service import get_backups
@@ -49,7 +50,6 @@ def connect(context: Context, name: str | None, token: str | None) -> list[Abstr
     Instead of a token, ``token`` can be the absolute path of a vault's directory.
     """
     if token is not None and token.startswith("/"):
-        context.require_local("--vault DIRECTORY")
         return [CopiedVault(Path(token))]
     if token is not None:
         if not context.is_administrator:  # the token makes the array connect to any address
@@ -88,7 +88,7 @@ def require_vault(context: Context) -> VaultService:
             f"{context.site} is not a vault", fix="run the command at the vault; pairvol init --vault sets one up"
         )
     if not _is_own_administrator(context):
-        context.require_local("at a vault with a second site, this command")
+        raise explain_local_only("at a vault with a second site, this command")
     return service
 
 

@@ -1,7 +1,10 @@
 """The declarations of ``reload``, ``config show`` and ``site set``."""
 
+from typing import Annotated
+
 from storage_model.formats import Message, Request
 from target.api.command import CommandSpec
+from target.api.local_fields import LocalOnly
 from target.api.protocol import JsonObject
 
 POOL_PREFIX = "rbd:"
@@ -51,8 +54,8 @@ class WebSetResult(Message, frozen=True):
 class StoreSetRequest(Request, frozen=True):
     """The absolute path of a directory, or ``rbd:POOL``. ``site`` is as in ``PortalSetRequest``."""
 
-    store: str
-    ceph_conf: str | None = None
+    store: Annotated[str, LocalOnly("--store")]
+    ceph_conf: Annotated[str | None, LocalOnly("--ceph-conf")] = None
     ceph_user: str | None = None
     site: str | None = None
 

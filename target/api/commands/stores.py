@@ -1,10 +1,12 @@
 """The declarations of ``volume move`` and ``volume accept``, which change the backing store of a volume."""
 
 import re
+from typing import Annotated
 
 from storage_model.formats import Message, Request
 from target.api.command import CommandSpec
 from target.api.commands.hosts import WwidChanges
+from target.api.local_fields import LocalOnly
 
 
 class VolumeMoveRequest(Request, frozen=True):
@@ -15,7 +17,7 @@ class VolumeMoveRequest(Request, frozen=True):
 
     name: str
     site: str
-    file: str | None = None
+    file: Annotated[str | None, LocalOnly("--file")] = None
     no_wait: bool = False
 
 

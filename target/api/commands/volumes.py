@@ -1,6 +1,6 @@
 """The declarations of ``volume add``, ``set``, ``list`` and their like. Sizes are text, such as "4GiB"."""
 
-from typing import Literal
+from typing import Annotated, Literal
 
 from msgspec import field
 from msgspec.structs import asdict
@@ -9,6 +9,7 @@ from storage_model.formats import Message, Request
 from storage_model.options.sizes import format_exact_size
 from target.api.command import CommandSpec
 from target.api.commands.hosts import WwidChanges
+from target.api.local_fields import LocalOnly
 from target.catalog.settings import Fence, Mode, ReadMode, VolumeSettings
 from target.catalog.tuning import NO_TUNING, Tuning
 
@@ -38,10 +39,10 @@ class VolumeAddRequest(SettingsRequest, frozen=True):
     """Like ``block``, a number of bytes or the text of the option."""
     full: bool = False
     quorum: bool = False
-    file: str | None = None
-    nbd: str | None = None
-    rbd: str | None = None
-    ceph_conf: str | None = None
+    file: Annotated[str | None, LocalOnly("--file")] = None
+    nbd: Annotated[str | None, LocalOnly("--nbd")] = None
+    rbd: Annotated[str | None, LocalOnly("--rbd")] = None
+    ceph_conf: Annotated[str | None, LocalOnly("--ceph-conf")] = None
     ceph_user: str | None = None
     write_protected: bool = False
     wwid: str | None = None

@@ -26,8 +26,7 @@ from target.management.execution.context import Context, handles
 @handles(BACKUP_RESTORE)
 async def restore_backup(context: Context, request: BackupRestoreRequest) -> BackupRestoreResult:
     """Restore a recovery point: in place for the volumes that exist, and as new volumes otherwise."""
-    _check_directory(context, request)
-    check_options(context, request)
+    check_options(request)
     if request.abort:
         return await abort_in_place(context, request)
 
@@ -100,15 +99,9 @@ async def _add(
     return await add_new_volumes(context, vault, new)
 
 
-def _check_directory(context: Context, request: PromoteRequest) -> None:
-    if request.directory is not None:
-        context.require_local("--directory")
-
-
 @handles(BACKUP_PROMOTE)
 async def promote_backup(context: Context, request: PromoteRequest) -> BackupRestoreResult:
     """Serve a recovery point at the vault, as new volumes that read from it. No write changes the point."""
-    _check_directory(context, request)
     vault = require_vault(context).vault
     if (found := await find_point([vault], request)) is None:
         raise explain_no_backup(context, request.name, "recovery point", "see pairvol backup list")

@@ -1,5 +1,7 @@
 """The declarations of the ``backup`` commands. Intervals are text, such as "5min"."""
 
+from typing import Annotated, TypeAlias
+
 from storage_model.formats import Message, Request
 from target.api.command import CommandSpec
 from target.api.commands.schedule import (
@@ -8,6 +10,7 @@ from target.api.commands.schedule import (
 )
 from target.api.commands.snapshot import RestoreResult
 from target.api.commands.volumes import VolumeResult
+from target.api.local_fields import LocalOnly
 from target.backup.model.protocol import RecoveryPoint
 
 DEFAULT_INTERVAL = "1h"
@@ -15,6 +18,8 @@ LATEST = "latest"
 """The name that selects the newest recovery point."""
 FIRST_SOURCE = "default"
 """The source that a new vault has. The names of its backups have no ``@SOURCE``."""
+_Vault: TypeAlias = Annotated[str | None, LocalOnly("--vault DIRECTORY", prefix="/")]
+"""The token of a vault, or the absolute path of a copy of one."""
 
 
 class BackupRequest(Request, frozen=True):
@@ -43,7 +48,7 @@ class BackupListRequest(Request, frozen=True):
     """
 
     name: str | None = None
-    token: str | None = None
+    token: _Vault = None
 
 
 class PromoteRequest(BackupRequest, frozen=True):
@@ -51,7 +56,7 @@ class PromoteRequest(BackupRequest, frozen=True):
 
     point: str = LATEST
     new_name: str | None = None
-    directory: str | None = None
+    directory: Annotated[str | None, LocalOnly("--directory")] = None
 
 
 class BackupRestoreRequest(PromoteRequest, frozen=True):
@@ -61,8 +66,8 @@ class BackupRestoreRequest(PromoteRequest, frozen=True):
     for one volume. ``takeover`` confirms that the disconnected other site serves no host.
     """
 
-    token: str | None = None
-    file: str | None = None
+    token: _Vault = None
+    file: Annotated[str | None, LocalOnly("--file")] = None
     keep_wwid: bool = False
     takeover: bool = False
     abort: bool = False

@@ -104,8 +104,8 @@ def find_volume(context: Context, shape: VolumeShape) -> str | None:
     return next((each.volume for each in members if each.shared_name == shape.name), None)
 
 
-def check_options(context: Context, request: BackupRestoreRequest) -> None:
-    """Raise UserError if the options that apply only in place contradict the others, or the caller may not use them."""
+def check_options(request: BackupRestoreRequest) -> None:
+    """Raise UserError if the options that apply only in place contradict the others."""
     given = {
         "--file": request.file is not None,
         "--keep-wwid": request.keep_wwid,
@@ -114,8 +114,6 @@ def check_options(context: Context, request: BackupRestoreRequest) -> None:
     }
     if request.new_name is not None and (option := next((key for key in given if given[key]), None)):
         raise UserError(f"{option} applies only to a restore in place", fix="omit it, or omit --as")
-    if request.file is not None:
-        context.require_local("--file")
 
 
 async def restore_in_place(

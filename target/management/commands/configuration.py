@@ -190,7 +190,6 @@ async def set_web_ui(context: Context, request: WebSetRequest) -> WebSetResult:
 async def set_default_store(context: Context, request: StoreSetRequest) -> StoreSetResult:
     """Choose the place for the stores of this site's new volumes. Existing volumes stay where they are."""
     check_is_this_site(context, request.site)
-    context.require_local("--store")
     store = parse_default_store(request.store, request.ceph_conf, request.ceph_user)
 
     async with context.this_site():

@@ -14,6 +14,7 @@ from storage_model.errors import ErrorCode, UserError
 from storage_model.formats import Message, Request, from_json_value, to_json_value
 from target.api.advice_binding import check_advice
 from target.api.command import ACCEPT, ADVICE, DRY_RUN, FORCE, IS_CHANGED, CommandSpec, RequestT, ResultT
+from target.api.local_fields import refuse_local_fields
 from target.api.plan import Consent, DryRunEnded, Plan, SpaceNeed
 from target.api.progress import Progress
 from target.api.protocol import JsonObject
@@ -242,15 +243,6 @@ class Context:
             await self._space.reserve(needs, reservations)
             return True
         return False
-
-    def require_local(self, option: str) -> None:
-        """Raise UserError unless the command came through the admin socket, because ``option`` names a path or store.
-
-        Otherwise a token would give access to the files of the machine, and not only to the array.
-        """
-        if not self.is_local:
-            problem = f"{option} works only on the array's machine"
-            raise UserError(problem, fix="run the command there", code=ErrorCode.FORBIDDEN)
 
     def require_plan(self) -> None:
         """Raise RuntimeError if this is a command that has not passed :meth:`present`, and so must change nothing."""
@@ -498,7 +490,7 @@ class CommandHandler(Generic[RequestT, ResultT]):
         approval.consent = Consent.parse(accepted, is_forced=is_forced)
         approval.advice_id = _decode(f"{self.name}: {ADVICE}", str, arguments.pop(ADVICE, ""))
 
-        request = _decode(self.name, self.spec.request, arguments)
+        request = _admit(context, self.name, self.spec.request, arguments)
         context = replace(context, _approval=approval)
         try:
             with approval.reservations:
@@ -533,7 +525,7 @@ class CommandHandler(Generic[RequestT, ResultT]):
         return list(results.values())
 
     async def _report(self, context: Context, arguments: JsonObject) -> JsonObject:
-        request = _decode(self.name, self.spec.request, arguments)
+        request = _admit(context, self.name, self.spec.request, arguments)
         await context.array.report_turns.take()
         result = await self.function(context, request)
         await context.array.report_turns.take()
@@ -562,7 +554,8 @@ class Step(Generic[RequestT, ResultT]):
         """Run the step for the peer."""
         if self.is_read_only:
             await context.array.report_turns.take()
-        return {"value": to_json_value(await self.function(context, _decode(self.name, self.request, arguments)))}
+        request = _admit(context, self.name, self.request, arguments)
+        return {"value": to_json_value(await self.function(context, request))}
 
 
 @dataclass(frozen=True, slots=True)
@@ -609,6 +602,14 @@ def step(
         return Step(name, types["request"], types["return"], function, is_read_only, needs_lock=needs_lock)
 
     return declare
+
+
+def _admit(context: Context, name: str, kind: type[RequestT], arguments: JsonObject) -> RequestT:
+    """Return the request of the command or step ``name``. Raises UserError if it is malformed or forbidden."""
+    request = _decode(name, kind, arguments)
+    if not context.is_local:
+        refuse_local_fields(request)
+    return request
 
 
 def _decode(label: str, kind: type[ResultT], document: object) -> ResultT:

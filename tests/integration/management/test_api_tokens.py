@@ -105,6 +105,10 @@ async def test_token_cannot_name_a_path_or_a_store_of_the_machine(site: ManagedS
     assert await find_error(api, "site set --store", store=str(tmp_path)) is ErrorCode.FORBIDDEN
     for command in ("backup restore", "backup promote"):
         assert await find_error(api, command, name="db", directory=str(tmp_path)) is ErrorCode.FORBIDDEN
+    for command in ("backup list", "backup verify", "backup restore"):
+        assert await find_error(api, command, name="db", token=str(tmp_path)) is ErrorCode.FORBIDDEN
+    assert await find_error(api, "backup restore", name="db", file=path) is ErrorCode.FORBIDDEN
+    assert await find_error(api, "volume move", name="db", site="", file=path) is ErrorCode.FORBIDDEN
 
 
 async def test_listener_follows_site_set_and_survives_a_restart(site: ManagedSite) -> None:

@@ -101,6 +101,14 @@ async def test_untrusted_link_carries_only_read_only_steps(bench: Bench, monkeyp
             pass
 
 
+async def test_peer_cannot_name_the_store_of_a_move(bench: Bench) -> None:
+    await bench.peer.call(LOCK, {"lock": "1"})
+    arguments = {"pair": "db", "store": {"file": "/srv/db.img"}}
+    for name in ("volume.plan-move", "volume.move"):
+        with pytest.raises(UserError, match="--file works only on the array's machine"):
+            await bench.peer.call(STEP, {"step": name, "arguments": arguments, "lock": "1"})
+
+
 async def test_lock_is_released_however_many_commands_wait_for_it(bench: Bench) -> None:
     async def run_command(lock: str) -> None:
         try:

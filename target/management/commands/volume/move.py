@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Annotated
 
 from storage_model.errors import ErrorCode, UnknownName, UserError, suggest_name
 from storage_model.formats import Request
@@ -22,6 +23,7 @@ from storage_model.protocol.pair_status import PairStatus
 from storage_model.shell import format_command
 from target.api.commands.pair import UsageRequest
 from target.api.commands.stores import VOLUME_MOVE, VolumeMoveRequest, VolumeMoveResult
+from target.api.local_fields import LocalOnly
 from target.api.plan import Loss, LossKind, Plan, SpaceNeed
 from target.array.backends import is_stalled
 from target.array.restore_sources import find_unfinished
@@ -80,7 +82,7 @@ class _Order(Request, frozen=True):
     """The replica of ``pair`` moves to ``store``, or to a new one. ``accepted`` has the confirmed losses."""
 
     pair: str
-    store: Store | None = None
+    store: Annotated[Store | None, LocalOnly("--file")] = None
     accepted: tuple[Loss, ...] = ()
 
 
@@ -104,12 +106,11 @@ async def move_volume(context: Context, request: VolumeMoveRequest) -> VolumeMov
     config = context.array.config
     is_here = not request.site or config.is_this_site(request.site)
     if request.file is not None and not is_here:
-        raise _refuse_file(config.peer_site_name)
+        problem = f"--file works only on the machine of {config.peer_site_name}"
+        raise UserError(problem, fix="run the command there, or omit --file", code=ErrorCode.FORBIDDEN)
 
     # If the file is the volume's own store at a new place, nothing needs to be copied.
     if request.file is not None:
-        if not context.is_local:
-            raise _refuse_file(context.site)
         async with context.this_site():
             if relocated := await try_relocate(context, request.name, request.file):
                 return relocated
@@ -208,11 +209,6 @@ async def check_source(context: Context, request: _PairRequest) -> str:
     return find_source_problem(replica, accepts_stale=False)
 
 
-def _refuse_file(site: str) -> UserError:
-    problem = f"--file works only on the machine of {site}"
-    return UserError(problem, fix="run the command there, or omit --file", code=ErrorCode.FORBIDDEN)
-
-
 def _find_replica(config: ArrayConfig, name: str) -> tuple[VolumeConfig, PairConfig]:
     """Return the volume called ``name``, or else that of the pair ``name``, with its pair. Raises UserError."""
     volumes = {volume.name: volume for volume in config.volumes}
@@ -255,8 +251,6 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
     array = context.array
     site = context.site
     name = order.pair
-    if order.store is not None and not context.is_local:
-        raise _refuse_file(site)
     if (pair := next((each for each in config.pairs if each.name == name), None)) is None:
         raise UserError(f"pair {name} is not configured", fix="see pairvol volume list")
     volume = next(each for each in (*array.config.volumes, *config.volumes) if each.name == pair.volume)

@@ -1,6 +1,5 @@
 """A site that has joined a vault can issue API tokens, and must not thereby become the vault's administrator."""
 
-from functools import partial
 from unittest.mock import MagicMock
 
 import pytest
@@ -8,14 +7,12 @@ import pytest
 from storage_model.errors import UserError
 from target.backup.lookup import connect, require_vault
 from target.backup.service import BackupService
-from target.management.execution.context import Context
 
 
 def make_context(*, is_local: bool, has_peer: bool) -> MagicMock:
     context = MagicMock(is_local=is_local, array=MagicMock(peer=object() if has_peer else None))
     context.scheduler.backups = MagicMock(BackupService, vault_service=MagicMock())
     context.catalog.version.catalog.backups = {}
-    context.require_local = partial(Context.require_local, context)
     return context
 
 
