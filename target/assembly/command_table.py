@@ -24,7 +24,7 @@ from target.management.commands import (
     volume_facts,
     witness,
 )
-from target.management.commands.volume import accept, add, grow, move, remove
+from target.management.commands.volume import accept, add, add_stores, grow, move, pairing, remove
 from target.management.commands.volume import set as volume_set
 from target.management.execution import context
 from target.management.execution.context import CommandHandler, Handlers, Intent, Operation, Step
@@ -33,6 +33,7 @@ _OperationT = TypeVar("_OperationT", bound=Operation | Intent[Any])
 _MODULES = (
     accept,
     add,
+    add_stores,
     api_access,
     configuration,
     context,
@@ -47,6 +48,7 @@ _MODULES = (
     link_address,
     monitoring,
     array_pairs,
+    pairing,
     pairs,
     reattach,
     remove,

@@ -51,8 +51,10 @@ from target.configuration.site_record import Store, VolumeRecord
 from target.configuration.volumes import Pending, PointUse, SourcePoint, check_name
 from target.management.commands.catalog_change import CatalogChange
 from target.management.commands.snapshots import report_while
-from target.management.commands.volume.add import choose_local_lun, describe_result, plan_inherited_hosts
 from target.management.commands.volume.grouping import find_group_fence, plan_inherited_backups
+from target.management.commands.volume.lun_choice import choose_local_lun
+from target.management.commands.volume.outcome import describe_result
+from target.management.commands.volume.pairing import plan_inherited_hosts
 from target.management.commands.volume_facts import inspect_sites, open_volume
 from target.management.execution.context import Context, Wait, intent
 from target.management.execution.space import list_store_needs

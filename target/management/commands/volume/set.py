@@ -23,7 +23,7 @@ from target.catalog.tuning import list_options
 from target.configuration.volumes import Pending, check_name
 from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
 from target.management.commands.snapshots import list_space_needs
-from target.management.commands.volume import add
+from target.management.commands.volume import outcome, pairing
 from target.management.commands.volume.grouping import (
     apply_request,
     check_peer_has_settings,
@@ -91,11 +91,11 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
         settings = await _change_volume(change, before, request)
 
         sites = change.sites[:1] if settings.mode is Mode.LOCAL else change.sites
-        result = add.describe_result(name, before[: len(sites)], await inspect_sites(sites, name))
+        result = outcome.describe_result(name, before[: len(sites)], await inspect_sites(sites, name))
 
     if settings.mode is Mode.LOCAL or _is_only_tuning(request):
         return result
-    return await add.wait_until_protected(context, warn_of_manual_failover(result, request.fence))
+    return await outcome.wait_until_protected(context, warn_of_manual_failover(result, request.fence))
 
 
 async def _change_volume(
@@ -136,9 +136,9 @@ async def _change_volume(
     elif volume.has_pair and not settings == in_catalog == volume.settings:
         await context.present(await _plan_settings(change, sites, name, settings))
         await _commit_settings(change, {name: settings})
-    elif not will_be_local and (addition := await add.plan_addition(change, sites, name, settings)):
+    elif not will_be_local and (addition := await pairing.plan_addition(change, sites, name, settings)):
         await context.present(addition.plan)
-        await add.replicate(change, name, addition)
+        await pairing.replicate(change, name, addition)
     else:
         await context.present(Plan())
     return settings
@@ -169,7 +169,7 @@ async def _renew_wwid(context: Context, request: VolumeSetRequest) -> VolumeResu
         with context.job.protected():
             await served.set_wwid(generate_volume_id())
         context.array.publish_health()
-        result = add.describe_result(name, [], await inspect_sites([context], name))
+        result = outcome.describe_result(name, [], await inspect_sites([context], name))
     stale_hosts = tuple(context.array.server.attachments.list_stale_hosts(served.unit))
     return replace(result, wwid_changes=WwidChanges({name: old_wwid}, {name: result.wwid}, stale_hosts))
 
@@ -253,10 +253,10 @@ async def _set_group(context: Context, request: VolumeSetRequest) -> VolumeResul
                 await open_volume(context, name).configure(settings)
 
         shown = request.name if request.name in names else names[0]
-        result = add.describe_result(shown, [], await inspect_sites(change.sites, shown))
+        result = outcome.describe_result(shown, [], await inspect_sites(change.sites, shown))
     group_volumes = () if names == [request.name] else (*names, *changed_local)
     result = replace(result, is_changed=bool(changed or changed_local), group_volumes=group_volumes)
-    return result if _is_only_tuning(request) else await add.wait_until_protected(context, result)
+    return result if _is_only_tuning(request) else await outcome.wait_until_protected(context, result)
 
 
 async def _plan_local_members(context: Context, request: VolumeSetRequest) -> tuple[Plan, dict[str, VolumeSettings]]:
@@ -437,7 +437,7 @@ def _plan_group(change: CatalogChange, sites: Sequence[InspectedSite], name: str
     if settings.group == p_vol.settings.group and settings.mode is p_vol.settings.mode:
         return plan
 
-    add.check_group_site(add.find_group_site(context, sites, name, settings.group), source, name, settings)
+    pairing.check_group_site(pairing.find_group_site(context, sites, name, settings.group), source, name, settings)
     losses = tuple(
         Loss(LossKind.SNAPSHOTS, name, f"snapshot {each} at {site.facts.name} cannot be restored across two groups")
         for site, volume in replicas
@@ -481,7 +481,7 @@ async def _plan_settings(
     await check_disks(replicas, name)
 
     action = f"give volume {name} group {settings.group}, {settings.fence.describe()} and {settings.reads} reads"
-    losses = add.list_read_losses(name, settings, in_force.reads)
+    losses = pairing.list_read_losses(name, settings, in_force.reads)
     return _plan_group(change, sites, name, settings) + Plan((action,), losses) + tuning_plan
 
 
@@ -515,7 +515,7 @@ async def _replicate_again(
     duration = "for a moment" if settings.mode is Mode.ACTIVE_ACTIVE else "as long as that is the passive one"
     losses = (
         Loss(LossKind.REDUNDANCY, name, f"{copy} is overwritten, and is unusable until the copy has completed"),
-        *add.list_read_losses(name, settings),
+        *pairing.list_read_losses(name, settings),
         *(Loss(LossKind.HOST_DISK, name, f"{host} loses its paths to {copy} {duration}") for host in s_vol.used_by),
         *(describe_lost_registration(name, host) for host in dead_hosts),
     )
