@@ -15,9 +15,9 @@ from tests.simulation.mutant import Method, Mutant, Search
 
 
 def _keeps_reply(original: Method) -> Method:
-    def keep(self: EarlyFlush) -> None:
+    def keep(self: EarlyFlush, **named: bool) -> None:
         reply = self._replica.peer.early_reply
-        original(self)
+        original(self, **named)
         self._replica.peer.set_early_reply(reply or self._replica.peer.early_reply)
 
     return keep

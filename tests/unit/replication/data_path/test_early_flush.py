@@ -358,6 +358,13 @@ async def commit_at_the_secondary(pair: Pair) -> None:
     await commit(pair.b, times=2 * MIN_CONFIDENCE)
 
 
+async def flush_after_fua_writes(pair: Pair) -> None:
+    """Such a flush is fast even on a slow disk, because it has nothing to write."""
+    for _ in range(2 * MIN_CONFIDENCE):
+        assert (await execute(pair.a, write_cdb(LBA, fua=True), block("new"))).status is ScsiStatus.GOOD
+        await pair.a.volume.flush()
+
+
 async def restart_the_secondary(pair: Pair) -> None:
     await pair.b.array.restart()
     await pair.connect()
@@ -376,6 +383,7 @@ async def swap_and_swap_back(pair: Pair) -> None:
         end_the_pattern_behind_a_slow_write,
         become_idle,
         commit_at_the_secondary,
+        flush_after_fua_writes,
         restart_the_secondary,
         swap_and_swap_back,
     ],
