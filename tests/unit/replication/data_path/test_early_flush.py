@@ -19,7 +19,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure, VolumeError, Writes
 from target.management.pair_control.display import PairUnit, format_owners
 from target.replication.control import votes
-from target.replication.data_path.early_flush import MAX_FLUSH_ROUND_TRIPS
+from target.replication.data_path.early_flush import MAX_FLUSH_ROUND_TRIPS, MAX_REPLY_AGE_SECONDS
 from target.replication.failover import monitor
 from target.replication.replica import failover_state
 from target.testing.harness.waiting import wait_until
@@ -365,6 +365,13 @@ async def flush_after_fua_writes(pair: Pair) -> None:
         await pair.a.volume.flush()
 
 
+async def flush_after_the_reply_has_expired(pair: Pair) -> None:
+    for _ in range(2 * MIN_CONFIDENCE):
+        assert await write(pair.a, LBA, "new")
+        await sleep(1.5 * MAX_REPLY_AGE_SECONDS)
+        await pair.a.volume.flush()
+
+
 async def restart_the_secondary(pair: Pair) -> None:
     await pair.b.array.restart()
     await pair.connect()
@@ -384,6 +391,7 @@ async def swap_and_swap_back(pair: Pair) -> None:
         become_idle,
         commit_at_the_secondary,
         flush_after_fua_writes,
+        flush_after_the_reply_has_expired,
         restart_the_secondary,
         swap_and_swap_back,
     ],
