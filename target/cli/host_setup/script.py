@@ -9,8 +9,9 @@ from typing import NamedTuple
 
 from initiator_shim.config import DEFAULT_LISTEN
 from storage_model.errors import UserError
+from storage_model.options.token import ShimToken
 from storage_model.shell import escape_controls, format_command, join_lines
-from target.api.commands.hosts import HostAddResult, HostPaths, HostVolume, Portal, advise_reattach
+from target.api.commands.hosts import HostAddResult, HostPaths, HostShim, HostVolume, Portal, advise_reattach
 from target.cli.host_setup.multipath import list_sections
 
 _FUNCTIONS = Path(__file__).with_name("functions.sh")
@@ -113,12 +114,18 @@ def _format_variables(host: HostAddResult) -> Iterator[str]:
         "absent_site": host.absent_site or "",
         "shim_token": host.shim.token if host.shim else "",
         "shim_portal": DEFAULT_LISTEN,
-        "shim_fallbacks": " ".join(portal.address for portal in shim_site.portals[1:]) if shim_site else "",
+        "shim_arrays": " ".join(_list_shim_arrays(host.shim, shim_site)) if host.shim and shim_site else "",
         "relayed_portal": _format_portal(shim_site.portals[0]) if shim_site else "",
         "reattach_command": advise_reattach(host.name, rejected).format() if rejected else "",
     }
     yield from (format_command("{}={:option}", name, value) for name, value in variables.items())
     yield format_command("targets=$(printf '%s\\n' {})", sorted({_check_word(site.target) for site in host.sites}))
+
+
+def _list_shim_arrays(shim: HostShim, site: HostPaths) -> list[str]:
+    """Return the address in the token, and then each portal. The first may be a name that the host cannot resolve."""
+    preferred = str(ShimToken.decode(shim.token).array)
+    return [preferred, *(portal.address for portal in site.portals if portal.address != preferred)]
 
 
 def _group_by_site(logins: list[Login]) -> Iterator[tuple[str, ...]]:

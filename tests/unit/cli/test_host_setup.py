@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 
 from storage_model.errors import UserError
-from target.api.commands.hosts import HostAddResult, HostPaths, HostVolume, Portal, format_setup_line
+from storage_model.options.address import Address
+from storage_model.options.token import ShimToken
+from target.api.commands.hosts import HostAddResult, HostPaths, HostShim, HostVolume, Portal, format_setup_line
 from target.catalog.catalog import Account
 from target.cli.host_setup.script import format_script
 
@@ -78,6 +80,24 @@ def test_script_is_refused_while_the_site_of_the_shim_is_absent() -> None:
     host = make_host(replace(BERLIN, volumes=(HostVolume("quorum", 0, "3a", needs_shim=True),)))
     with pytest.raises(UserError, match="paris, which is not connected"):
         format_script(replace(host, near="paris", absent_site="paris"))
+
+
+@pytest.mark.parametrize(
+    ("in_token", "tried"),
+    [
+        ("192.0.2.1", ["192.0.2.1:3260", "198.51.100.1:3260"]),
+        ("berlin.example.org", ["berlin.example.org:3260", "192.0.2.1:3260", "198.51.100.1:3260"]),
+    ],
+)
+def test_shim_tries_the_address_in_its_token_and_then_each_portal(in_token: str, tried: list[str]) -> None:
+    """A host may be unable to resolve the name of its site."""
+    site = replace(BERLIN, portals=(*BERLIN.portals, Portal("198.51.100.1:3260", 1)))
+    token = ShimToken("iqn.host", Address(in_token, 3260), site.target, ())
+    host = replace(make_host(site), shim=HostShim(token.encode(), "berlin"))
+
+    fakes = "systemctl() { false; }; pairvol() { false; }"
+    messages = run_sh(replace_steps(host, f"{fakes}; start_shim")).stderr
+    assert re.findall(r"skipping the portal (\S+) for the shim", messages) == tried
 
 
 def test_two_disks_with_one_name_get_their_sites_as_suffixes() -> None:
