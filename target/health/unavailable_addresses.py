@@ -38,21 +38,21 @@ def list_unavailable_addresses(sockets: ListeningSockets, config: ArrayConfig) -
 
 
 def _list_loopback_names(sockets: ListeningSockets, setup: Setup) -> Iterator[UnavailableAddress]:
-    """Yield each socket whose name leads only to loopback, although the peer is another machine."""
+    """Yield each socket whose name leads only to loopback, if it is a vault's or the peer is another machine."""
     for each in sockets:
         is_for_others = each.purpose is Purpose.PORTAL or each.address.host == setup.local_link_address.host
-        if setup.peer is None or not is_for_others:
+        if not is_for_others:
             continue
 
         # The socket keeps an earlier address of the name, but only until the array restarts.
         problem = describe_loopback_name(each.address.host, get_host_name(each.address.host).poll())
-        if problem and _is_another_machine(setup.peer.address.host):
+        if problem and (each.purpose is Purpose.VAULT or _has_remote_peer(setup)):
             yield UnavailableAddress(f"{each.purpose} {each.address}", problem)
 
 
-def _is_another_machine(host: str) -> bool:
-    """Return True if ``host`` is known to have addresses, and none is of this machine. Waits for no name server."""
-    addresses = get_host_name(host).poll()
+def _has_remote_peer(setup: Setup) -> bool:
+    """Return True if the peer is known to have addresses, and none is of this machine. Waits for no name server."""
+    addresses = [] if setup.peer is None else get_host_name(setup.peer.address.host).poll()
     return bool(addresses) and not any(map(is_this_machine, addresses))
 
 

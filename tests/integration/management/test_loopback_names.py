@@ -69,6 +69,21 @@ async def test_health_reports_the_name_of_a_portal_only_if_the_peer_is_another_m
     assert found == ([True] if is_reported else [])
 
 
+@pytest.mark.parametrize(
+    ("purpose", "own", "is_reported"),
+    [(Purpose.VAULT, NAME, True), (Purpose.VAULT, "localhost", False), (Purpose.PORTAL, NAME, False)],
+)
+async def test_health_reports_the_name_of_a_vault_although_that_has_no_peer(
+    purpose: Purpose, own: str, is_reported: bool, tmp_path: Path
+) -> None:
+    config = Mock(setup=replace(configure_site(tmp_path, own, "198.51.100.2").setup, peer=None))
+
+    sockets = ListeningSockets()
+    with closing(await sockets.open(purpose, Address(own, 0), asyncio.Protocol)):
+        found = [PROBLEM in each.problem for each in list_unavailable_addresses(sockets, config)]
+    assert found == ([True] if is_reported else [])
+
+
 async def test_health_reports_a_name_that_returns_to_loopback_while_the_site_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
