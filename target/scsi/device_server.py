@@ -707,6 +707,7 @@ class DeviceServer:
         for lun in before.difference(after):
             lu = self.logical_units[lun]
             self._detach_nexus(lu, nexus)
+            self.attachments.on_lun_hidden(nexus, lun)
             lu.tasks.call_when_ended(lu.tasks.find_by_nexus(nexus), partial(lu.release_nexus, nexus))
 
         for lun, lu in after.items():

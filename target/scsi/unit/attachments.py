@@ -190,6 +190,10 @@ class Attachments:
                     attachment = replace(attachment, at_peer="")
             self._store(lun, host, attachment)
 
+    def on_lun_hidden(self, nexus: ITNexus, lun: int) -> None:
+        """End the confirmation, because the host may delete the disk. The attachment stays, because it may not."""
+        self._confirmed.get(nexus, set()).discard(lun)
+
     def record_use(self, nexus: ITNexus, unit: LogicalUnit, *, reads_wwid: bool = False) -> None:
         """Attach the nexus to the LU, unless its host is stale there."""
         unread = self._sessions.get(nexus)

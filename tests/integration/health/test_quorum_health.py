@@ -183,6 +183,17 @@ async def test_node_needs_a_new_command_after_its_power_cut_but_not_after_a_rest
     await until_health(cluster, "paris", "^HEALTHY")
 
 
+async def test_node_needs_a_new_command_to_a_volume_that_it_has_lost_and_regained(cluster: QuorumSites) -> None:
+    await start_owner(cluster)
+    session = await scan(await (await cluster.add_host("node2", "paris", GROUP)).log_in())
+
+    await cluster.run("host remove node2 --volume data --force")
+    await follow_setup(cluster, "berlin", "node2")
+    await until_health(cluster, "berlin", f"^{NODE2_AT_RISK}: it has sent no command to data at paris")
+    await scan(session)
+    await until_health(cluster, "berlin", "^HEALTHY")
+
+
 async def test_node_is_reported_while_any_of_its_sessions_has_an_old_secret(cluster: QuorumSites) -> None:
     await start_owner(cluster)
     old = await cluster.add_host("node2", "paris", GROUP)
