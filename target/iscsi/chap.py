@@ -125,9 +125,12 @@ class TargetChap:
         self._is_mutual_requested = "CHAP_C" in keys
         return self._answer_challenge(self._algorithm, pairs) if self._is_mutual_requested else []
 
-    def can_repeat(self, account: ChapAccount, mutual: ChapAccount | None) -> bool:
-        """Return True if the initiator could repeat this exchange with a target that has these accounts."""
-        return account == self._account and (mutual == self._mutual or not self._is_mutual_requested)
+    def can_repeat(self, account: ChapAccount | None, mutual: ChapAccount | None) -> bool:
+        """Return True if the initiator could log in again at a target that has these accounts.
+
+        A target without CHAP admits every initiator, except one that insists on authenticating it.
+        """
+        return account in (None, self._account) and (mutual == self._mutual or not self._is_mutual_requested)
 
     def close(self) -> None:
         """Release the challenge when the login ends, whether or not it succeeded."""

@@ -235,7 +235,7 @@ class LoginNegotiation:
         if rule is None or (rule != self.rule and not self.is_complete) or rule.revokes_access(self.rule, luns):
             return False
         self.rule = replace(rule, chap=self.rule.chap)  # keep the account that the initiator authenticated with
-        self.has_old_secret = bool(self._chap and rule.chap and not self._chap.can_repeat(rule.chap, rule.mutual))
+        self.has_old_secret = self._chap is not None and not self._chap.can_repeat(rule.chap, rule.mutual)
         return True
 
     def _find_rule(self) -> AccessRule | None:

@@ -194,6 +194,17 @@ async def test_node_needs_a_new_command_to_a_volume_that_it_has_lost_and_regaine
     await until_health(cluster, "berlin", "^HEALTHY")
 
 
+async def test_end_of_chap_is_reported_only_for_a_node_that_insists_on_mutual_chap(cluster: QuorumSites) -> None:
+    await start_owner(cluster)
+    await cluster.run("host set node1 --no-chap --force")
+    host = await cluster.add_host("node2", "paris", f"{GROUP} --mutual")  # its shim has both accounts
+    await scan(await host.log_in())
+    await until_health(cluster, "berlin", "^HEALTHY")
+
+    await cluster.run("host set node2 --no-chap --force")
+    await until_health(cluster, "berlin", f"^{NODE2_AT_RISK}: it is logged in with an old CHAP secret")
+
+
 async def test_node_is_reported_while_any_of_its_sessions_has_an_old_secret(cluster: QuorumSites) -> None:
     await start_owner(cluster)
     old = await cluster.add_host("node2", "paris", GROUP)
