@@ -3,8 +3,8 @@
 from collections.abc import Collection, Iterator, Sequence
 from fnmatch import fnmatchcase
 
-from storage_model.shell import format_command
 from target.api.advice import Fix
+from target.api.commands.hosts import format_setup_line
 from target.api.health_report import Finding, Kind
 from target.api.site_facts import SLOW_WRITE_SECONDS, AccessFacts, Service, SiteFacts, VolumeFacts, WriteState
 from target.health.findings.volume_view import VolumeView
@@ -36,9 +36,8 @@ def check_writes(view: VolumeView) -> Iterator[Finding]:
 
 def _suggest_login(view: VolumeView, host: str, site: str) -> Fix:
     if view.quorum_disk is not None:  # a login to all known portals could bypass the node's shim
-        return Fix(
-            f"Check that host's network to {site}. For its login commands", format_command("pairvol host add {}", host)
-        )
+        condition = f"Check that host's network to {site}. To log it in again, with its address as HOST"
+        return Fix(condition, format_setup_line(host))
     condition = f"At that host, check its network to {site}, and that it knows the portals; then"
     return Fix(condition, "iscsiadm -m node --loginall=all; iscsiadm -m session -R")
 

@@ -9,7 +9,7 @@ from storage_model.nexus import ANY_ISID, ITNexus
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
-from target.api.health_report import Health, Level
+from target.api.health_report import Health, Kind, Level
 from target.api.site_facts import LinkFacts, QuorumHost, Service, SiteFacts, UnfencedHost, VolumeFacts
 from target.health.cli.view import present_status
 from target.health.evaluate import evaluate_health
@@ -51,6 +51,20 @@ def list_reasons(health: Health) -> list[str]:
 
 def disconnect(status: PairStatus, service: HostService) -> PairStatus:
     return replace(status, state=PairState.PSUE, flags=status.flags & ~StatusFlag.LINK_UP, host_service=service)
+
+
+def test_node_with_paths_to_one_site_is_advised_to_run_its_setup_script() -> None:
+    node = "iqn.a:node1"
+    disk = VolumeFacts(DISK.volume_name, 0, 1, DISK.pair_name, quorum_hosts=(describe_host(node, is_near=True),))
+    data = VolumeFacts("data", 1, 1, "data", hosts=(node,), single_site_hosts=(node,))
+    berlin = SiteFacts("berlin", DISK.serial, (disk, data), LinkFacts("paris", DISK.peer_serial, is_up=True))
+    paris = SiteFacts("paris", DISK.peer_serial, (replace(disk, quorum_hosts=()), VolumeFacts("data", 1, 1, "data")))
+    statuses = {DISK.pair_name: DISK, "data": replace(DATA, is_active_active=True)}
+
+    findings = evaluate_health(berlin, paris, statuses, 0.0).findings
+
+    (finding,) = (each for each in findings if each.kind is Kind.HOST_AT_ONE_SITE)
+    assert "--script" in finding.fixes[0].command
 
 
 def test_host_in_the_report_of_release_0_5_has_no_unused_lun_and_no_old_secret() -> None:
