@@ -38,8 +38,8 @@ class LinkProbe:
     def problem(self) -> str:
         """A message for the operator if the latest probe failed; otherwise empty."""
         return self._error and (
-            f"replication link: connected, but it could not reconnect after an interruption: {self._error}; give both"
-            " arrays matching [remote_copy] settings and run pairvol config reload at each"
+            f"replication link: connected, but it could not reconnect after an interruption: {self._error}; check the"
+            " firewall and where the peer's name leads, or make hand-written [remote_copy] settings match"
         )
 
     def request(self) -> None:
