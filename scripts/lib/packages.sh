@@ -27,6 +27,7 @@ prometheus prometheus metrics, alert rules and the dashboard
 mandb man-db the manual pages in the wheel
 hexdump bsdextrautils dumps in device profiles
 xxd xxd dumps in device profiles
+sg_inq sg3-utils dumps in device profiles
 chromium chromium the web UI
 openssl openssl the TLS commands in the documentation
 curl curl the HTTP control interface, and the API

@@ -27,7 +27,6 @@ SHARES = {
     "tests/robustness/": Share.ONE_CASE,
     "tests/simulation/": Share.ONE_CASE,
     "tests/unit/backup/": Share.ONE_CASE,
-    "tests/unit/emulator/device_profiles/test_pasted_dumps.py": Share.ONE_CASE,
     "tests/unit/iscsi/": Share.ONE_CASE,
     "tests/unit/replication/": Share.ONE_CASE,
     "tests/unit/snapshots/": Share.ONE_CASE,

@@ -60,16 +60,17 @@ class DiskReader:
         return listing + b"".join([await read_page(code) for code in sorted(set(listing[4:])) if code])
 
     async def _read_mode(self, pages: str) -> bytes:
-        """Return all mode pages in the format of MODE SENSE(10), with their subpages if the disk has any."""
+        """Return all mode pages, with their subpages if the disk has any."""
         for subpages in ("ff", "00"):
             if data := await self._read(f"5a 00 {pages} {subpages} 000000 {{:04x}} 00", slice(0, 2), 4096):
                 return data
         if pages == _CURRENT_PAGES:
             self._rejected |= {"MODE_SENSE_10", "MODE_SELECT_10"}
 
-        # Fall back to MODE SENSE(6), and widen its header to 8 bytes.
+        # Fall back to MODE SENSE(6). Its length counts the bytes that have arrived, and at least the header.
         data = (await self._send(f"1a 00 {pages} 00 {{:02x}} 00", 255)).ljust(4, b"\0")
-        return bytes(3) + data[2:3] + bytes(3) + data[3:4] + data[4 : data[0] + 1]
+        body = bytes(1) + data[2 : max(data[0] + 1, 4)]
+        return bytes((len(body),)) + body
 
     def _assume_commands(self) -> bytes:
         self.notes.append("The disk does not list its commands. Delete those that it lacks from the list in the file.")

@@ -152,12 +152,10 @@ class ProfiledDisk:
         return one.wwid is not None and one.wwid == other.wwid
 
     def list_warnings(self, config: VolumeConfig, lu: LogicalUnit) -> list[str]:
-        """Return the notes on how the dumps were read, and the promised features that ``lu`` lacks."""
-        name = f"device profile {config.emulate}"
-        warnings = [f"{name}: {note}" for note in self.profile.notes.lines]
+        """Return a warning if the profile promises features that ``lu`` lacks."""
         if missing := _list_missing_features(self.profile, lu):
-            warnings.append(f"{name} promises features that pairvol lacks: {', '.join(missing)}")
-        return warnings
+            return [f"device profile {config.emulate} promises features that pairvol lacks: {', '.join(missing)}"]
+        return []
 
 
 def _get_device_specific(mode: ModeData) -> int:

@@ -1,18 +1,20 @@
 """The loading of a device profile, and of the dumps that it names. [IO]"""
 
 import codecs
+import re
 import tomllib
-from dataclasses import replace
 from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.options.toml_errors import explain_toml_error
 from target.configuration.schema import Origin, read_table
-from target.emulator.device_profiles.profile import DeviceProfile, Notes
-from target.emulator.device_profiles.replies import KINDS, read_reply
+from target.emulator.device_profiles.dumps import read_dump
+from target.emulator.device_profiles.profile import DeviceProfile
 
 SHIPPED = {name: Path(__file__).with_name(f"{name}.toml") for name in ("tgt", "lio", "scsi_debug")}
 _MAX_FILE_BYTES = 1 << 20
+_REPLY_KEYS = ("inquiry", "capacity", "vpd", "mode", "changeable", "commands")
+_FILE_NAME = re.compile(r"\S{0,255}[./]\S{1,255}")
 
 
 def load_device_profile(name: str, where: str) -> DeviceProfile:
@@ -27,10 +29,9 @@ def load_device_profile(name: str, where: str) -> DeviceProfile:
     if not values:  # as a failed capture leaves it
         raise UserError(f"{where}: {path} is empty", fix="write it with pairvol capture, or name a dump in it")
 
-    # Reduce each dump, pasted or in its own file, to plain hexadecimal. A note reports every interpretation.
+    # Reduce each dump, pasted or in its own file, to plain hexadecimal.
     labels = {}
-    notes = []
-    for key in KINDS:
+    for key in _REPLY_KEYS:
         file = values.pop(f"{key}_file", None)
         label = labels[key] = f"{name}: {key}" if file is None else f"{name}: {key}_file"
         if file is not None:
@@ -38,16 +39,12 @@ def load_device_profile(name: str, where: str) -> DeviceProfile:
                 raise UserError(f"{label} and {key} are both set", fix="omit one of them")
             values[key] = _read_text(path.parent / str(file), label, "give a file, relative to the device profile")
 
-        if isinstance(values.get(key), str):
-            reply = read_reply(key, values[key], label)
-            values[key] = reply.data.hex()
-            if file is not None or reply.repairs or not reply.is_plain:
-                notes.append(f"{key}: {'; '.join((reply.summary, *reply.repairs))}")
+        if isinstance(dump := values.get(key), str):
+            if _FILE_NAME.fullmatch(dump):
+                raise UserError(f"{label}: {dump!r} is not hexadecimal", fix="to name a file, append _file to the key")
+            values[key] = read_dump(dump, label).hex()
 
-    if notes and (omitted := [key for key in KINDS if key not in values and key != "changeable"]):
-        notes.append(f"{', '.join(omitted)}: not given; filled in with pairvol's own replies")
-    profile = read_table(DeviceProfile, values, Origin(name, labels=labels))
-    return replace(profile, notes=Notes(tuple(notes)))
+    return read_table(DeviceProfile, values, Origin(name, labels=labels))
 
 
 def _read_text(path: Path, where: str, fix: str) -> str:

@@ -2,11 +2,10 @@
 
 The replies are the only source of the block size, limits, provisioning and cache type. ``pairvol capture`` writes a
 profile, ``attachment.py`` adds it to a volume's configuration, and ``emulation.py`` turns it into the values
-of a logical unit. ``replies.py`` has repaired the lengths of a pasted reply before it is decoded here.
+of a logical unit.
 """
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Annotated, Any
 
@@ -27,11 +26,11 @@ from storage_model.standards.scsi_pages import (
     vpd_page,
 )
 from target.configuration.login import LoginConfig
-from target.configuration.schema import NOT_A_KEY, Converted, Table
+from target.configuration.schema import Converted, Table
 from target.scsi.unit.features import ListedCommand
 from target.scsi.unit.limits import BlockLimits
 
-MODE_HEADER_BYTES = 8
+_MIN_INQUIRY_BYTES = 36
 _MIN_MODE_PAGE_BYTES: Mapping[int, int] = {ModePage.CACHING: 3, ModePage.CONTROL: 6}
 _NO_PAGES: Mapping[int, bytes] = MappingProxyType({})
 LBPU = 0x80
@@ -45,13 +44,6 @@ class ModeData(FrozenStruct, frozen=True):
 
     device_specific: int
     pages: Mapping[int, bytes]
-
-
-@dataclass(frozen=True, slots=True)
-class Notes:
-    """Sentences for the user about how the dumps of a profile were read. All notes compare equal."""
-
-    lines: tuple[str, ...] = field(default=(), compare=False)
 
 
 def split_identification(body: bytes) -> tuple[list[bytes], bytes]:
@@ -88,8 +80,10 @@ def split_ports(body: bytes) -> Iterator[tuple[bytes, list[bytes]]]:
 
 
 def _decode_inquiry(data: bytes) -> bytes:
-    if len(data) < 36 or len(data) < data[4] + 5:
-        raise ValueError(f"{len(data)} bytes are fewer than 36, or than ADDITIONAL LENGTH announces")
+    # Linux requests only the minimum from a USB disk, so sysfs has no more, whatever ADDITIONAL LENGTH announces.
+    announced = max(5 + int.from_bytes(data[4:5]), _MIN_INQUIRY_BYTES)
+    if len(data) not in (announced, _MIN_INQUIRY_BYTES):
+        raise ValueError(f"it has {len(data)} bytes instead of {announced}")
     if data[0] != PERIPHERAL_DISK:
         raise ValueError(f"peripheral device type {data[0]:02X}h is not a disk (00h)")
     return data
@@ -111,7 +105,7 @@ def _decode_vpd(data: bytes) -> Mapping[int, bytes]:
     return MappingProxyType(bodies)
 
 
-def measure_mode_page(rest: bytes) -> int:
+def _measure_mode_page(rest: bytes) -> int:
     """Return the length of the mode page at the start of ``rest``."""
     if rest[0] & SUBPAGE_FORMAT:
         return 4 + int.from_bytes(rest[2:4])
@@ -120,24 +114,34 @@ def measure_mode_page(rest: bytes) -> int:
 
 
 def _decode_mode(data: bytes) -> ModeData:
-    start = MODE_HEADER_BYTES + int.from_bytes(data[6:8])
-    if len(data) < start or start % 8 or data[2] or len(data) > 0xFF00:
-        raise ValueError(f"{data[:8].hex(' ')} is not the MODE SENSE(10) header of {len(data)} bytes from a disk")
-    records = split_records(data[start:], "page", measure_mode_page)
+    if len(data) >= 4 and data[0] == len(data) - 1:  # MODE SENSE(6)
+        medium_type, device_specific = data[1:3]
+        header_bytes, descriptor_bytes = 4, data[3]
+    elif len(data) >= 8 and int.from_bytes(data[:2]) == len(data) - 2:  # MODE SENSE(10)
+        medium_type, device_specific = data[2:4]
+        header_bytes, descriptor_bytes = 8, int.from_bytes(data[6:8])
+    else:
+        raise ValueError(f"it has {len(data)} bytes, but no mode header with that MODE DATA LENGTH")
+
+    start = header_bytes + descriptor_bytes
+    if medium_type or descriptor_bytes % 8 or start > len(data) or len(data) > 0xFF00:
+        raise ValueError(f"{data[:8].hex(' ')} is not the mode header of {len(data)} bytes from a disk")
+
+    records = split_records(data[start:], "page", _measure_mode_page)
     pages = _index([(page[0] & 0x3F | (page[1] << 8 if page[0] & SUBPAGE_FORMAT else 0), page) for page in records])
     for code, page in pages.items():
         if len(page) < _MIN_MODE_PAGE_BYTES.get(code, 0):
             raise ValueError(f"page {code:02X}h has only {len(page)} bytes")
-    return ModeData(data[3], pages)
+    return ModeData(device_specific, pages)
 
 
-def measure_command(rest: bytes) -> int:
+def _measure_command(rest: bytes) -> int:
     """Return the length of the command descriptor at the start of ``rest``."""
     return 20 if int.from_bytes(rest[5:6]) & _CTDP else 8
 
 
 def _decode_commands(data: bytes) -> tuple[ListedCommand, ...]:
-    records = split_records(data[4:], "command", measure_command)
+    records = split_records(data[4:], "command", _measure_command)
     if not records or any(int.from_bytes(each[6:8]) > 260 for each in records):
         raise ValueError("it is not a list of command descriptors")
     return tuple(
@@ -165,7 +169,7 @@ def _reply(decode: Callable[[bytes], object]) -> Converted:
         try:
             return decode(bytes.fromhex(text))
         except ValueError as error:
-            raise UserError(f"{where}: {error}", fix="correct those bytes, or omit the key") from None
+            raise UserError(f"{where}: {error}", fix="give the complete reply, or omit the key") from None
 
     return Converted(parse)
 
@@ -184,7 +188,6 @@ class DeviceProfile(Table, frozen=True, kw_only=True):
     changeable: Annotated[ModeData | None, _reply(_decode_mode)] = None
     commands: Annotated[tuple[ListedCommand, ...], _reply(_decode_commands)] = ()
     login: LoginConfig = LoginConfig()
-    notes: Annotated[Notes, NOT_A_KEY] = Notes()
 
     def __hash__(self) -> int:
         return hash(self.inquiry)  # a VolumeConfig must be hashable, and mappings are not

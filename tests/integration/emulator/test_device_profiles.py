@@ -141,7 +141,7 @@ def test_capture_removes_identifiers_from_every_place(iscsi_array_factory: Array
         + secret
     )
     vpd = b"".join(vpd_page(*page) for page in pages.items())
-    mode = bytes(8) + b"\x20\x04" + secret
+    mode = bytes.fromhex("000c0000 00000000 2004") + secret
     text = f"keep_identifiers = true\ninquiry = '{inquiry.hex()}'\nvpd = '{vpd.hex()}'\nmode = '{mode.hex()}'"
     url = iscsi_array_factory(emulating(text)).url
     kept = capture(url, "--keep-identifiers")
@@ -262,13 +262,18 @@ def test_missing_features_are_named_in_a_warning(iscsi_array_factory: ArrayFacto
         ("00 80 00 00", "", "not TOML.*vpd_file"),
         ("vdp = '00'", "", "vdp is not a known key"),
         ("vpd = 3", "", "vpd = 3 must be text"),
-        ("vpd = '00 80 00 01 3g'", "", "vpd: line 1: '00 80 00 01 3g' is not hexadecimal; correct"),
+        ("vpd = '00 80 00 01 3g'", "", "vpd: line 1: '00 80 00 01 3g' is not hexadecimal; paste"),
         ("vpd = 'vpd.hex'", "", "'vpd.hex' is not hexadecimal; .* append _file"),
         ("vpd_file = 'none.hex'", "", "vpd_file: .*none.hex: No such file"),
-        ("inquiry = '00'", "", "inquiry has no standard INQUIRY data"),
+        ("inquiry = '00'", "", "inquiry: it has 1 bytes instead of 36; give the complete reply"),
+        (f"inquiry = '000006125b{bytes(43).hex()}'", "", "inquiry: it has 48 bytes instead of 96"),
+        (f"inquiry = '000006121f{bytes(32).hex()}'", "", "inquiry: it has 37 bytes instead of 36"),
+        ("vpd = '# nothing'", "", "vpd has no hexadecimal dump"),
+        ("vpd = '00 b0 00 3c 01'", "", "vpd: the page that starts with 00 b0 00 3c has 5 of its 64 bytes"),
+        (f"mode = '0812{bytes(18).hex()}'", "", "mode: it has 20 bytes, but no mode header"),
         ("capacity = '0000ffff 00000208'", "", "capacity: pairvol lacks blocks of 520 bytes"),
-        ("mode = '03 07 00 00'", "", "mode has no MODE SENSE data"),
-        ("commands = '00'", "", "commands has no list of supported"),
+        ("mode = '03 07 00 00'", "", "mode: 03 07 00 00 is not the mode header"),
+        ("commands = '00'", "", "commands: it is not a list of command"),
         ("login = {MaxBurstLength = 1}", "", "login.MaxBurstLength = 1 must be 512 to"),
         ("capacity = '0000ffff 00001000'", ",block=512", "block is 512, but device profile .* has 4096; omit"),
         ("capacity = '0000ffff 00001000'", ",thin", "provisioning is thin, but .* has full"),
@@ -354,13 +359,15 @@ def test_login_keys_that_are_shared_or_not_in_effect_get_a_warning(iscsi_array_f
     assert found == [("0", "apply to all"), ("2", "are not in effect"), ("1", "are not in effect")]
 
 
-def test_binary_file_that_is_cut_short_loads_with_a_note(iscsi_array_factory: ArrayFactory, caplog) -> None:
-    inquiry = bytes.fromhex("00000612 5b000002") + b"ACME    Array 9000      0100"
+@pytest.mark.parametrize("length", [96, 36], ids=["complete", "USB disk"])
+def test_binary_files_of_sysfs_are_served_unchanged(iscsi_array_factory: ArrayFactory, length: int) -> None:
+    inquiry = (bytes.fromhex("00000612 5b000002") + b"ACME    Array 9000      0100").ljust(length, b"\0")
+    page = vpd_page(0xB1, bytes.fromhex("1c20").ljust(60, b"\0"))
     Path("inquiry").write_bytes(inquiry)
-    disk = iscsi_array_factory(emulating('inquiry_file = "inquiry"')).device()
-    assert disk.send("INQUIRY", read=255).data == inquiry + bytes(60)
-    assert "filled in the last 60 of the 96 bytes" in caplog.text
-    assert "capacity, vpd, mode, commands: not given" in caplog.text
+    Path("vpd_pgb1").write_bytes(page)
+    disk = iscsi_array_factory(emulating('inquiry_file = "inquiry"\nvpd_file = "vpd_pgb1"')).device()
+    assert disk.send("INQUIRY", read=255).data == inquiry
+    assert disk.vpd_page(0xB1) == page
 
 
 @pytest.mark.parametrize("body", ["6001 2380 0102 0304 0506 0708 090a 0b0c", "0103 0010 6001 2380 0102 0304 0506"])

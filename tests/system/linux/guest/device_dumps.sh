@@ -5,20 +5,19 @@ modprobe scsi_debug
 until_true test -b /dev/sda
 mkdir /share/dumps
 
-# dump KEY COMMAND...: run each command with its output and messages in one file, as they appear in a terminal.
+# dump KEY COMMAND...: save the output of each command in a file.
 dump() {
     local key=$1 number=0 command
     shift
     for command in "$@"; do
-        [ $number = 0 ] || echo "root@host:~# $command /dev/sda" >"/share/dumps/$key.$number"
-        $command /dev/sda >>"/share/dumps/$key.$number" 2>&1
+        $command /dev/sda >"/share/dumps/$key.$number"
         number=$((number + 1))
     done
 }
-dump inquiry 'sg_inq -r -l 96' 'sg_inq -H'{,H,HH,HHH} 'sg_inq -v -H'
+dump inquiry 'sg_inq -r -l 96' 'sg_inq -H'{,H,HH,HHH}
 dump capacity 'sg_readcap -l -r' 'sg_readcap -l -H'{,H,HH}
 dump vpd 'sg_vpd -p di -r' 'sg_vpd -p di -H'{,H,HH,HHH} 'sg_vpd -a -H'{,HHH} 'sg_inq -p 0x83 -H'
-dump mode 'sg_modes -a -r' 'sg_modes -a'{,\ -6}{,\ -H,\ -HHH,\ -vvv,\ -vvvv}
+dump mode 'sg_modes -a -r' 'sg_modes -a'{,\ -6}\ -H{,HH}
 dump commands 'sg_opcodes -r' 'sg_opcodes -H'
 echo 1 >/sys/block/sda/device/delete
 until_true modprobe -r scsi_debug
