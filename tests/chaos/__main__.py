@@ -5,7 +5,6 @@ import sys
 
 from tests.chaos import schedules
 from tests.chaos.active_active import command as active_active
-from tests.chaos.pairs import command as active_passive
 from tests.chaos.quorum import command as quorum
 from tests.chaos.soak import command as soak
 
@@ -18,7 +17,6 @@ def main() -> int:
     )
     commands = parser.add_subparsers(required=True, metavar="MODE")
     modes = {
-        "active-passive": active_passive,
         "active-active": active_active,
         "quorum": quorum,
         "schedules": schedules,

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Protocol
 
 from storage_model.errors import PairvolError
-from tests.chaos.pairs.journal import Journal
+from tests.chaos.journal import Journal
 
 EPILOG = "exit status: 0 passed, 1 failed, 2 invalid arguments, 130 interrupted"
 

@@ -12,7 +12,7 @@ from random import Random
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from target.testing.harness.processes import running
 from tests.chaos import runner
-from tests.chaos.pairs.journal import Journal
+from tests.chaos.journal import Journal
 from tests.matrix.hosts import GOOD, REGIONS, VOLUME_BYTES, Host
 
 SUMMARY = "many volumes with snapshots and backups each minute, and no fault"

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from target.testing.harness.processes import run_to_end
 from tests.chaos.active_active.history import EMPTY, Kind, Operation
 from tests.chaos.quorum.campaign import Fault
 from tests.chaos.quorum.history import ClusterHistory, Success
@@ -27,6 +28,22 @@ async def test_renewal_that_is_answered_locally_is_detected(tmp_path: Path) -> N
     status, output = await run_races(*options, "--directory", str(tmp_path / "races"))
 
     assert status == 1 and "VIOLATION: two owners" in output, output
+
+
+@pytest.mark.slow
+async def test_interrupted_run_prints_its_summary_and_leaves_no_process(tmp_path: Path) -> None:
+    status, output = await run_races("--directory", str(tmp_path / "races"), interrupt_after="race 1/")
+
+    assert status == 130 and "\ntime " in output, output
+    assert (await run_to_end(["pgrep", "--full", str(tmp_path)], 10.0)).output == ""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("option", ["--races=0", "--seed=-1", "--directory=/dev/null/x"])
+async def test_invalid_argument_is_a_usage_error(option: str) -> None:
+    status, output = await run_races(option)
+
+    assert status == 2 and option.partition("=")[0] in output and "Traceback" not in output
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,6 @@ from tests.matrix.cell import Cell, list_cells, run_cell
 from tests.matrix.cli_threads import cli_in_threads
 from tests.matrix.installation import Property
 from tests.matrix.mutants import MUTANTS, is_caught
-from tests.matrix.random_walk import run_walk
 from tests.matrix.reporting import format_violations, matches
 from tests.support.fork_server import ForkServer
 
@@ -33,12 +32,9 @@ def _parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument("--list", action="store_true", help="print the selected cells instead of running them")
     parser.add_argument("--sample", type=int, metavar="N", help="run N cells, spread evenly over commands and states")
-    parser.add_argument("--seed", type=int, default=0, help="the seed of --sample and --random (default: %(default)s)")
+    parser.add_argument("--seed", type=int, default=0, help="the seed of --sample (default: %(default)s)")
     parser.add_argument("--minutes", type=float, default=math.inf, help="start nothing new after this time")
     parser.add_argument("--jobs", type=int, default=6, help="the number of concurrent cells (default: %(default)s)")
-    parser.add_argument(
-        "--random", action="store_true", help="instead of cells, run random commands under random faults for --minutes"
-    )
     parser.add_argument("--mutants", action="store_true", help="check that the cells catch a bug in each shared guard")
     return parser.parse_args()
 
@@ -93,17 +89,6 @@ async def _run_cells(cells: list[Cell], jobs: int, seconds: float) -> int:
     return int(passed < len(results))
 
 
-async def _run_random(seed: int, seconds: float) -> int:
-    directory = Path(tempfile.mkdtemp(prefix="matrix-"))
-    print(f"seed {seed}; follow with: tail -F {directory}/cell.log", flush=True)
-    counts, violations = await run_walk(directory, seed, seconds)
-    summary = ", ".join(f"{name}: {count}" for name, count in sorted(counts.items()))
-    print(f"{'FAILED' if violations else 'ok'}  {summary}", *format_violations(violations), sep="\n")
-    if not violations:
-        shutil.rmtree(directory)
-    return int(bool(violations))
-
-
 async def _run_mutants() -> int:
     return int(not all(await asyncio.gather(*map(is_caught, MUTANTS))))
 
@@ -125,8 +110,7 @@ def main() -> int:
         return 0
     with contextlib.closing(ForkServer()) as server, cli_in_threads():
         processes.spawn = server.spawn
-        seconds = args.minutes * 60
-        return asyncio.run(_run_random(args.seed, seconds) if args.random else _run_cells(cells, args.jobs, seconds))
+        return asyncio.run(_run_cells(cells, args.jobs, args.minutes * 60))
 
 
 if __name__ == "__main__":

@@ -210,16 +210,6 @@ class MatrixSetup:
         self.cleanup.push_async_callback(self._kill_all)
         await self.sites.start()
 
-    async def replace_machine(self, new: ManagedSite, token: str) -> None:
-        """Join and start the empty machine ``new`` in place of its lost site, with that site's file and proxy."""
-        new.module = instruments.__name__
-        new.use_file(self._array_section)
-        if self.sites.has_cable and new.site == "paris":
-            new.put_link_behind(self.sites.cable)
-        await new.set_up("join", token)
-        setattr(self.sites, new.site, new)
-        await new.start()
-
     async def add_volumes(self, *, is_db_paired: bool) -> None:
         """Add both volumes and their hosts, write data, and take a snapshot of the bystander."""
         berlin = self.sites.berlin

@@ -24,7 +24,7 @@ from target.emulator.faults.proxy import CutMode, Direction
 from target.testing.harness.arrays import Shim
 from target.testing.harness.processes import free_port, running
 from target.testing.harness.waiting import wait_until
-from tests.chaos.pairs.journal import Journal
+from tests.chaos.journal import Journal
 from tests.chaos.quorum.history import ClusterHistory
 from tests.chaos.quorum.nodes import QUORUM_LUN, ChaosCluster, Node
 from tests.simulation.clients import Client
@@ -74,7 +74,7 @@ class Races:
         self._arrays = self._sites.berlin, self._sites.paris
         if variant is not None:
             for array in self._arrays:
-                array.module = "tests.chaos.pairs.bad_array"
+                array.module = "tests.chaos.quorum.bad_array"
                 array.arguments.insert(0, variant)
 
     async def run(self) -> bool:

@@ -12,12 +12,12 @@ from typing import TypeVar
 from storage_model.errors import PairvolError, UserError
 from target.api.health_report import Level
 from target.testing.harness.waiting import WaitTimeout, wait_until
-from tests.chaos.pairs.cluster_hosts import OwnershipRecorder, short_name
-from tests.chaos.pairs.journal import Journal
-from tests.chaos.pairs.ownership_history import Answer, OwnershipHistory, Request
+from tests.chaos.journal import Journal
 from tests.chaos.soak.faults import FAULTS, Fault
 from tests.chaos.soak.hosts import QuorumHost, WriterLog
 from tests.chaos.soak.installation import SITES, VAULT, VOLUME_MIB, VOLUMES, CommandFailed, SoakMachines
+from tests.chaos.soak.ownership_history import Answer, OwnershipHistory, Request
+from tests.chaos.soak.ownership_recorder import OwnershipRecorder, short_name
 from tests.chaos.soak.procedures import PROCEDURES, Procedure
 from tests.chaos.soak.resources import ResourceHistory, measure
 from tests.system.linux.guest_files import guest_files
@@ -200,7 +200,7 @@ class Soak:
 
     async def _check_owner(self) -> None:
         (disk,) = (each for each in (await self._installation.fetch_health("berlin")).volumes if each.name == "quorum")
-        self._recorder.settle(short_name(disk.owner) or None, None)
+        self._recorder.settle(short_name(disk.owner) or None)
 
     def _check_logs(self) -> None:
         directory = self._installation.directory

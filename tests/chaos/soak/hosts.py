@@ -5,9 +5,9 @@ from pathlib import Path
 from random import Random
 
 from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
-from tests.chaos.pairs.cluster_hosts import OwnershipRecorder
-from tests.chaos.pairs.journal import Journal
-from tests.chaos.pairs.ownership_history import Answer, Request
+from tests.chaos.journal import Journal
+from tests.chaos.soak.ownership_history import Answer, Request
+from tests.chaos.soak.ownership_recorder import OwnershipRecorder
 from tests.chaos.soak.records import Ring
 from tests.system.linux.guide_machines import HostMachine
 

@@ -8,7 +8,7 @@ from storage_model.errors import PairvolError
 from target.api.client import ApiClient
 from target.api.health_report import Health
 from target.api.protocol import JsonObject
-from tests.chaos.pairs.journal import Journal
+from tests.chaos.journal import Journal
 from tests.chaos.soak.records import RING_BYTES
 from tests.system.linux.guest_files import GuestFiles
 from tests.system.linux.guide_machines import (

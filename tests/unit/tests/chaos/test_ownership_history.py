@@ -2,13 +2,12 @@
 
 import pytest
 
-from tests.chaos.pairs.ownership_history import Answer, OwnershipHistory, Request, TooUncertain
+from tests.chaos.soak.ownership_history import Answer, OwnershipHistory, Request, TooUncertain
 
 RESERVE = Request.RESERVE
 RELEASE = Request.RELEASE
 WRITE = Request.WRITE
-SPLIT = Request.SPLIT
-RESYNC = Request.RESYNC
+FAILOVER = Request.FAILOVER
 DONE = Answer.DONE
 REFUSED = Answer.REFUSED
 UNKNOWN = Answer.UNKNOWN
@@ -24,7 +23,7 @@ class SequentialHistory(OwnershipHistory):
 @pytest.fixture
 def armed() -> SequentialHistory:
     history = SequentialHistory()
-    assert history("operator", SPLIT) == ""
+    assert history("berlin", FAILOVER) == ""
     return history
 
 
@@ -34,7 +33,7 @@ def test_race_with_one_winner_is_accepted(armed: SequentialHistory) -> None:
     assert armed.end(b, RESERVE, "b", REFUSED) == ""
     assert armed.end(a, RESERVE, "a", DONE) == ""
     assert armed("a", WRITE) == armed("a", RESERVE) == ""
-    assert armed.settle("a", armed=False) == ""
+    assert armed.settle("a") == ""
 
 
 def test_race_with_two_winners_is_rejected(armed: SequentialHistory) -> None:
@@ -48,31 +47,26 @@ def test_reserve_that_wins_an_unarmed_pair_is_rejected() -> None:
     assert "owner None, not armed" in SequentialHistory()("a", RESERVE)
 
 
-def test_an_operators_resync_disarms_only_a_disk_with_an_owner(armed: SequentialHistory) -> None:
-    assert armed("operator", RESYNC) == armed("a", RESERVE) == ""
-    assert armed("operator", SPLIT) == armed("operator", RESYNC) == ""
-    assert armed("b", RESERVE) != ""
-
-
-def test_a_release_or_a_split_lets_another_host_win(armed: SequentialHistory) -> None:
+def test_a_release_or_an_expired_defence_lets_another_host_win(armed: SequentialHistory) -> None:
     assert armed("a", RESERVE) == armed("a", RELEASE) == armed("b", RESERVE) == ""
-    assert armed("operator", SPLIT) == armed("a", RESERVE) == ""
+    armed.allow_arming()
+    assert armed("a", RESERVE) == ""
     assert armed("b", RELEASE) == "", "GOOD, and no effect"
     assert armed("b", RESERVE) != ""
 
 
-def test_split_in_flight_takes_effect_only_once(armed: SequentialHistory) -> None:
-    split = armed.begin(SPLIT, "operator")
+def test_failover_in_flight_takes_effect_only_once(armed: SequentialHistory) -> None:
+    failover = armed.begin(FAILOVER, "berlin")
     assert armed("a", RESERVE) == armed("b", RESERVE) == ""
     assert armed("a", RESERVE) != ""
-    assert armed.end(split, SPLIT, "operator", DONE) == ""
+    assert armed.end(failover, FAILOVER, "berlin", UNKNOWN) == ""
 
 
 def test_a_request_without_an_answer_may_take_effect_later(armed: SequentialHistory) -> None:
     assert armed("a", RESERVE, UNKNOWN) == ""
     assert armed("b", RESERVE, REFUSED) == ""
     assert armed("b", WRITE) == "", "there is no owner yet"
-    assert armed.settle("a", armed=False) == ""
+    assert armed.settle("a") == ""
     assert armed("a", RESERVE) == "", "no withdrawal is pending any more"
     assert "owner a" in armed("b", WRITE)
 
@@ -80,10 +74,10 @@ def test_a_request_without_an_answer_may_take_effect_later(armed: SequentialHist
 def test_refused_reserve_may_be_withdrawn_later() -> None:
     """After RESERVATION CONFLICT, the shim retries a failed withdrawal until the host sends its next RESERVE."""
     history = SequentialHistory()
-    assert history("operator", SPLIT) == history("a", RESERVE) == history("a", RESERVE, REFUSED) == ""
-    assert history.settle("a", armed=False) == ""
+    assert history("berlin", FAILOVER) == history("a", RESERVE) == history("a", RESERVE, REFUSED) == ""
+    assert history.settle("a") == ""
     assert history("b", RESERVE) == "", "the withdrawal took effect before this RESERVE"
-    assert history("operator", SPLIT) == history("a", RESERVE) == ""
+    assert history("berlin", FAILOVER) == history("a", RESERVE) == ""
     assert history("b", RESERVE) != "", "the withdrawal takes effect only once"
 
 
@@ -95,7 +89,7 @@ def test_successful_write_by_a_non_owner_is_rejected(armed: SequentialHistory) -
 
 def test_pair_that_may_be_arming_allows_one_winner(armed: SequentialHistory) -> None:
     """A pair that is released during a copy is briefly in PAIR before it goes to PSUS."""
-    assert armed("a", RESERVE) == armed("a", RELEASE) == armed.settle(None, armed=None) == ""
+    assert armed("a", RESERVE) == armed("a", RELEASE) == armed.settle(None) == ""
     assert armed("b", RESERVE) == ""
     assert armed("a", RESERVE) != ""
 
@@ -103,7 +97,7 @@ def test_pair_that_may_be_arming_allows_one_winner(armed: SequentialHistory) -> 
 @pytest.mark.parametrize("owner", [None, "b"])
 def test_final_owner_that_contradicts_the_history_is_rejected(armed: SequentialHistory, owner: str | None) -> None:
     assert armed("a", RESERVE) == ""
-    assert f"the arrays say that {owner or 'nobody'} is the owner" in armed.settle(owner, armed=False)
+    assert f"the arrays say that {owner or 'nobody'} is the owner" in armed.settle(owner)
 
 
 def test_checking_stops_after_the_first_violation(armed: SequentialHistory) -> None:
@@ -112,8 +106,8 @@ def test_checking_stops_after_the_first_violation(armed: SequentialHistory) -> N
     assert armed("b", RESERVE) != ""
     for _ in range(100):
         for client in ("a", "b", "c"):
-            assert armed(client, RESERVE) == armed(client, RESERVE, UNKNOWN) == armed("operator", SPLIT, UNKNOWN) == ""
-    assert armed.settle("nobody we know", armed=None) == ""
+            assert armed(client, RESERVE) == armed(client, RESERVE, UNKNOWN) == ""
+    assert armed.settle("nobody we know") == ""
 
 
 @pytest.mark.slow
@@ -121,23 +115,15 @@ def test_too_many_possible_states_raise_too_uncertain(armed: SequentialHistory) 
     for number in range(20):
         armed.begin(RESERVE, f"host-{number}")
     with pytest.raises(TooUncertain, match="more than 50000 states"):
-        armed("operator", SPLIT)
-
-
-def test_timeouts_of_the_operator_do_not_multiply_the_states(armed: SequentialHistory) -> None:
-    for _ in range(20):
-        assert armed("operator", SPLIT, UNKNOWN) == armed("operator", RESYNC, UNKNOWN) == ""
-    answers = [armed(client, RESERVE) for client in "ab" * 11]  # the first race, and one for each split
-    assert not any(answers[:21]) and answers[21]
+        armed("berlin", FAILOVER)
 
 
 def test_timeouts_of_the_hosts_do_not_multiply_the_states(armed: SequentialHistory) -> None:
     for _ in range(10):
         for client in "abc":
             assert armed(client, RESERVE, UNKNOWN) == armed(client, RESERVE, REFUSED) == ""
-        assert armed("operator", SPLIT, UNKNOWN) == armed("operator", RESYNC, UNKNOWN) == ""
     assert armed("a", RESERVE) == armed("b", RESERVE) == armed("c", RESERVE) == ""
-    assert armed.settle("c", armed=False) == armed("c", RESERVE) == ""
+    assert armed.settle("c") == armed("c", RESERVE) == ""
     assert "a: RESERVE answered DONE, but: owner c" in armed("a", RESERVE)
 
 
@@ -145,6 +131,6 @@ def test_each_reserve_without_an_answer_is_withdrawn_only_once(armed: Sequential
     for _ in range(5):
         assert armed("a", RESERVE, UNKNOWN) == ""
     for _ in range(5):
-        assert armed("a", RESERVE) == armed("b", RESERVE) == armed("operator", SPLIT) == ""
+        assert armed("a", RESERVE) == armed("b", RESERVE) == armed("berlin", FAILOVER) == ""
     assert armed("a", RESERVE) == ""
     assert armed("b", RESERVE) != ""

@@ -28,9 +28,6 @@ class Request(Enum):
     RESERVE = auto()
     RELEASE = auto()
     WRITE = auto()
-    SPLIT = auto()
-    RESYNC = auto()
-    """A resync by the operator, which claims no ownership."""
     FAILOVER = auto()
     """A fault of a group with automatic failover. While it lasts, the disk may lose its owner once."""
 
@@ -64,8 +61,6 @@ class _Effect(Enum):
     WIN = auto()
     WITHDRAW = auto()
     RELEASE = auto()
-    SPLIT = auto()
-    RESYNC = auto()
 
 
 class _Late(NamedTuple):
@@ -80,8 +75,6 @@ _REMAINING_EFFECTS = {
     (Request.RESERVE, _Stage.OPEN): (_Effect.WIN, _Effect.WITHDRAW),
     (Request.RESERVE, _Stage.DONE): (_Effect.WITHDRAW,),
     (Request.RELEASE, _Stage.OPEN): (_Effect.RELEASE,),
-    (Request.SPLIT, _Stage.OPEN): (_Effect.SPLIT,),
-    (Request.RESYNC, _Stage.OPEN): (_Effect.RESYNC,),
 }
 
 
@@ -136,27 +129,16 @@ class _World:
                 yield _Stage.DONE, owner, armed
             case Request.FAILOVER, _Stage.OPEN:
                 yield _Stage.DONE, None, True
-            case Request.SPLIT, _Stage.OPEN:
-                yield _Stage.DONE, owner, True
-            case Request.RESYNC, _Stage.OPEN:
-                yield _Stage.DONE, owner, False
-                if owner is None:  # the disk arms itself again
-                    yield _Stage.DONE, owner, True
 
     def _late_steps(self) -> Iterator[tuple[set[_Late], str | None, bool]]:
         """Yield the late effects that change the state, with the owner and the armed flag that result.
 
-        Of an actor's effects of one kind, the oldest stands for all.
+        Of a host's late wins, the oldest stands for all.
         """
-        oldest = {(each.who, each.effect): each for each in sorted(self.late, key=_get_number, reverse=True)}
-        for late in oldest.values():
-            match late.effect:
-                case _Effect.WIN if self.armed:
-                    yield {late}, late.who, False
-                case _Effect.SPLIT if not self.armed:
-                    yield {late}, self.owner, True
-                case _Effect.RESYNC if self.armed or self.owner is None:
-                    yield {late}, self.owner, not self.armed
+        wins = sorted((each for each in self.late if each.effect is _Effect.WIN), key=_get_number, reverse=True)
+        oldest = {each.who: each for each in wins}
+        if self.armed:
+            yield from (({late}, late.who, False) for late in oldest.values())
         if self.owner is not None and (spent := self._choose_release(self.owner)):
             yield spent, None, True
 
@@ -214,8 +196,8 @@ class TooUncertain(PairvolError):
 class OwnershipHistory:
     """Online checker. Call :meth:`begin` and :meth:`end` for each request, in real-time order."""
 
-    def __init__(self, *, is_armed: bool = False) -> None:
-        self._worlds = {_World(None, is_armed)}
+    def __init__(self) -> None:
+        self._worlds = {_World(None, armed=False)}
         self._explained = True
         self._numbers = 0
         self._tail: deque[str] = deque(maxlen=_TAIL)
@@ -258,16 +240,15 @@ class OwnershipHistory:
         worlds = self._reachable()
         self._worlds = worlds | {replace(world, armed=True) for world in worlds}
 
-    def settle(self, owner: str | None, armed: bool | None) -> str:
-        """Check the state that both arrays report while hosts and operator are idle.
+    def settle(self, owner: str | None) -> str:
+        """Check the owner that the arrays report while the hosts are idle.
 
-        Returns the violation, or "". Withdrawals that a shim still owes stay pending. ``armed`` is None if unknown.
-        Raises TooUncertain.
+        Returns the violation, or "". Withdrawals that a shim still owes stay pending. Raises TooUncertain.
         """
         if not self._explained:
             return ""
-        self._tail.append(f"settled: owner {owner}, armed {armed}")
-        fitting = (w for w in self._reachable() if w.owner == owner and armed in (None, w.armed))
+        self._tail.append(f"settled: owner {owner}")
+        fitting = (world for world in self._reachable() if world.owner == owner)
         left = {replace(world, late=_still_owed(world)) for world in fitting}
         return self._keep(left, f"the arrays say that {owner or 'nobody'} is the owner")
 
