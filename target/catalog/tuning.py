@@ -31,8 +31,6 @@ class Option(FrozenStruct, frozen=True, kw_only=True):
     """Receives the text and the name of the option, and returns the value or raises UserError."""
     format: Callable[[Any], str] = str
     """The inverse of ``parse``."""
-    link_protocol: int
-    """The first version of the link protocol that has the setting. An older peer must not receive it."""
     needs_pair: bool = False
     """True if the setting has no effect on a local volume, so that commands refuse it for one."""
 
@@ -56,7 +54,6 @@ class Tuning(Message, frozen=True, omit_defaults=True):
             help="limit for resyncs and verifies, in bytes per second, such as 20M, or unlimited",
             parse=parse_copy_rate,
             format=format_copy_rate,
-            link_protocol=8,
             needs_pair=True,
         ),
     ] = None
@@ -66,7 +63,6 @@ class Tuning(Message, frozen=True, omit_defaults=True):
             metavar="PRIORITY",
             help="priority of resyncs and backups while hosts are busy: low, normal or high",
             parse=parse_copy_priority,
-            link_protocol=8,
         ),
     ] = None
     verify_every: Annotated[
@@ -76,7 +72,6 @@ class Tuning(Message, frozen=True, omit_defaults=True):
             help="interval between automatic verifies, such as 7d, or never",
             parse=parse_verify_interval,
             format=format_verify_interval,
-            link_protocol=8,
             needs_pair=True,
         ),
     ] = None
@@ -100,11 +95,6 @@ class Tuning(Message, frozen=True, omit_defaults=True):
     def describe(self) -> str:
         """Return a text such as "copy rate 20MiB, verify every 1w", or "" if the volume has only defaults."""
         return ", ".join(f"{name.replace('_', ' ')} {text}" for name, text in self.as_options().items())
-
-    def find_unsupported(self, link_protocol: int) -> str | None:
-        """Return the option of a setting that a site lacks whose newest protocol is ``link_protocol``, if any."""
-        newer = (name for name in self.as_options() if list_options()[name].link_protocol > link_protocol)
-        return next(map(spell_option, newer), None)
 
 
 NO_TUNING = Tuning()

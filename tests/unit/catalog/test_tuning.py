@@ -3,7 +3,6 @@
 import pytest
 
 from storage_model.errors import UserError
-from storage_model.protocol.hello_frames import VERSIONS
 from target.catalog.settings import VolumeSettings
 from target.catalog.tuning import Tuning, list_options
 
@@ -26,6 +25,5 @@ def test_unknown_setting_is_ignored_in_a_manifest_but_refused_in_a_request() -> 
 
 
 @pytest.mark.parametrize("name", list_options())
-def test_setting_is_unset_by_default_and_has_an_existing_protocol(name: str) -> None:
+def test_setting_is_unset_by_default(name: str) -> None:
     assert getattr(Tuning(), name) is None
-    assert list_options()[name].link_protocol <= max(VERSIONS)

@@ -26,7 +26,6 @@ from target.management.commands.snapshots import list_space_needs
 from target.management.commands.volume import outcome, pairing
 from target.management.commands.volume.grouping import (
     apply_request,
-    check_peer_has_settings,
     choose_local_group,
     plan_membership,
     warn_of_manual_failover,
@@ -273,7 +272,7 @@ async def _plan_local_members(context: Context, request: VolumeSetRequest) -> tu
         before = list_replicas(sites)[0][1].settings
         settings = replace(before, tuning=before.tuning.with_options(texts))
         if settings != before:
-            plan += _plan_tuning(context, sites, name, settings)
+            plan += _plan_tuning(sites, name, settings)
             changed[name] = settings
     return plan, changed
 
@@ -331,18 +330,17 @@ async def _configure_local(
         plan = plan_membership(context, [site], name, settings)
         plan += Plan((f"put volume {name} into group {settings.group}",))
     if settings.tuning != volume.settings.tuning:
-        plan += _plan_tuning(context, [site], name, settings)
+        plan += _plan_tuning([site], name, settings)
     await context.present(plan)
 
     with context.job.protected():
         await open_volume(context, name).configure(settings)
 
 
-def _plan_tuning(context: Context, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings) -> Plan:
+def _plan_tuning(sites: Sequence[InspectedSite], name: str, settings: VolumeSettings) -> Plan:
     """Plan to give a volume the tuning of ``settings``. Raises UserError."""
     for site, volume in list_replicas(sites):
         check_is_managed(site, volume, name, "set the key in [array] there, and run pairvol config reload")
-    check_peer_has_settings(context, name, settings)
     return Plan((f"give volume {name} {settings.tuning.describe() or 'the default tuning'}",))
 
 
@@ -455,7 +453,7 @@ async def _plan_settings(
     tuning_plan = Plan()
     # The tuning is unchanged only if it equals both the one in the catalog and the one in force.
     if not settings.tuning == _find_ordered(change, name, local_settings).tuning == local_settings.tuning:
-        tuning_plan = _plan_tuning(context, sites, name, settings)
+        tuning_plan = _plan_tuning(sites, name, settings)
 
     replicas = _list_paired(sites, name)
     in_force = replicas[0][1].settings
