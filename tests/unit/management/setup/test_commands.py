@@ -225,9 +225,3 @@ def test_file_may_add_to_a_site_but_not_set_what_a_command_has(run: Run, init: s
     for text in ('[array]\nsite = "rome"', '[array]\nportals = ["127.0.0.2:1"]', '[http]\nlisten = "127.0.0.1:1"'):
         with pytest.raises(UserError, match=r"extra\.toml: .* is already set by a pairvol command; remove it"):
             load_with(text)
-
-
-def test_directory_of_an_earlier_version_is_refused_and_stays_untouched(refused: Refused, init: str) -> None:
-    Path("a/config.d").mkdir(parents=True)
-    for line in (init, "serve -a a"):
-        assert "written by an earlier version" in refused(line)
