@@ -101,7 +101,6 @@ class InitiatorLogin:
     _stage: Stage = Stage.SECURITY_NEGOTIATION
     _offered: dict[str, str] = field(default_factory=dict)
     _text: bytearray = field(default_factory=bytearray)
-    _answers: dict[str, str] = field(default_factory=dict)
     _exchanges: int = 0
     _chap: InitiatorChap | None = None
 

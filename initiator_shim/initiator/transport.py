@@ -48,7 +48,6 @@ class IscsiSession:
         self._timer: asyncio.TimerHandle | None = None
         self._logged_in: asyncio.Future[NegotiatedParameters] = self._loop.create_future()
         self.ended: asyncio.Future[SessionError] = self._loop.create_future()
-        self.target_name: str = machine.parameters.target_name or ""
 
     @classmethod
     async def connect(

@@ -150,12 +150,12 @@ def _decode_without_alias(raw: bytes) -> str:
         raise _initiator_error("text is not UTF-8") from None
 
 
-def parse_text(data: Buffer, max_pairs: int = MAX_PAIRS) -> dict[str, str]:
+def parse_text(data: Buffer) -> dict[str, str]:
     """Parse like :func:`parse_pairs`, but return a dict and reject duplicate keys, as negotiation requires (§6.3).
 
     Raises RemoteProtocolError.
     """
-    pairs = parse_pairs(data, max_pairs)
+    pairs = parse_pairs(data)
     parsed = dict(pairs)
     if len(parsed) != len(pairs):
         raise _initiator_error("text contains the same key twice")

@@ -86,9 +86,9 @@ class VpdPage(IntEnum):
     LOGICAL_BLOCK_PROVISIONING = 0xB2
 
 
-def vpd_page(page_code: int, body: bytes, *, peripheral: int = PERIPHERAL_DISK) -> bytes:
+def vpd_page(page_code: int, body: bytes) -> bytes:
     """Prefix ``body`` with the four-byte VPD page header."""
-    return bytes((peripheral, page_code)) + len(body).to_bytes(2, "big") + body
+    return bytes((PERIPHERAL_DISK, page_code)) + len(body).to_bytes(2, "big") + body
 
 
 class DesignatorType(IntEnum):
@@ -196,14 +196,14 @@ _LOCAL_COMPANY_ID = 0x025056
 _NAA_6_VENDOR_DIGITS = 25
 
 
-def unit_designators(unique_name: str, vendor: str = "PAIRVOL") -> tuple[Designator, ...]:
+def unit_designators(unique_name: str) -> tuple[Designator, ...]:
     """Derive the designators of a logical unit deterministically from ``unique_name``.
 
     udev's scsi_id, multipath-tools and the Linux kernel all prefer NAA 6h, IEEE Registered Extended (SPC-4 7.8.6.6.5),
     unless there is a SCSI name string. Its 100 vendor-specific bits are a hash of the name.
     """
     digest = sha256(unique_name.encode()).hexdigest()[:_NAA_6_VENDOR_DIGITS]
-    t10 = ascii_field(vendor, 8) + unique_name.encode("ascii", "replace")[:200]
+    t10 = ascii_field("PAIRVOL", 8) + unique_name.encode("ascii", "replace")[:200]
     return (
         Designator(DesignatorType.NAA, bytes.fromhex(f"6{_LOCAL_COMPANY_ID:06x}{digest}")),
         Designator(DesignatorType.T10_VENDOR_ID, t10),

@@ -325,7 +325,7 @@ def _report(generation: int, descriptors: bytes) -> bytes:
     return bytes(_REPORT.build({"generation": generation, "descriptors": descriptors}))
 
 
-def encode_capabilities(*, power_loss: bool, activated: bool, type_mask: int = ALL_TYPES) -> bytes:
+def encode_capabilities(*, power_loss: bool, activated: bool) -> bytes:
     """Encode REPORT CAPABILITIES data (SPC-4 table 207). ``power_loss`` is PTPL_C and ``activated`` is PTPL_A.
 
     CRH is 1, as in the Linux target: SCSI-2 RESERVE and RELEASE from a nexus to which the persistent reservation grants
@@ -342,7 +342,7 @@ def encode_capabilities(*, power_loss: bool, activated: bool, type_mask: int = A
                     "persist_through_power_loss": power_loss,
                 },
                 "more": {"type_mask_valid": True, "allow_commands": ALLOW_COMMANDS, "activated": activated},
-                "type_mask": type_mask,
+                "type_mask": ALL_TYPES,
             }
         )
     )

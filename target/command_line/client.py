@@ -245,12 +245,10 @@ def array_command(
     add_arguments: AddArguments = lambda parser: None,
     build_request: Callable[[argparse.Namespace], RequestT] | None = None,
     exit_status: Callable[[ResultT], int] = lambda result: OK,
-    *,
-    follow: Callable[[ApiClient, argparse.Namespace, ResultT], Awaitable[None]] | None = None,
     **options: Any,
 ) -> ApiCommand:
     """Return the row of a command that is one :class:`Call`. ``options`` are other fields of the row."""
-    call = Call(spec, format_result, build_request, exit_status, follow)
+    call = Call(spec, format_result, build_request, exit_status)
     return choosing_command(
         spec.name, help_text, lambda args: call, add_arguments, is_read_only=spec.is_read_only, **options
     )

@@ -195,11 +195,6 @@ class CopyProgress:
         """Return the work that is done, in regions, given that ``left`` regions are still out of sync."""
         return max(0, self.total_regions - self.skipped_regions - left)
 
-    def rate(self, now: float) -> float:
-        """Return the average transfer rate over the link since the start, in bytes per second."""
-        elapsed = now - self.started_at
-        return (self.sent_bytes + self.fetched_bytes) / elapsed if elapsed > 0 else 0.0
-
     def summary(self, now: float) -> str:
         """Return the counters as text for the log."""
         compared = f"; compared {self.compared_regions * REGION_BYTES} bytes by {self.digest_bytes} bytes of checksums"

@@ -75,7 +75,6 @@ def test_progress_reports_work_rate_and_summary() -> None:
     progress.hole_regions = 7
     progress.skipped_regions = 5
     assert [progress.count_done(left) for left in (300, 100, 0)] == [0, 95, 195]
-    assert progress.rate(12.0) == 3000 and progress.rate(10.0) == 0
     assert progress.summary(12.5) == "4000 bytes sent, 2000 fetched, in 2.500 s, for 100 regions (7 were empty)"
 
 
