@@ -6,7 +6,6 @@ creating a new machine from the old one's :class:`DiskImage`.
 """
 
 import asyncio
-import logging
 from asyncio import Future
 from collections.abc import Coroutine, Mapping
 from dataclasses import dataclass, replace
@@ -54,8 +53,6 @@ LINK = -1
 _UNIT_ATTENTIONS_MAX = 4
 _LOGINS = 3
 """Number of ISIDs that a host cycles through, enough for a new login to differ from the last one and the owner's."""
-
-log = logging.getLogger("pairvol")
 
 
 @dataclass(frozen=True, slots=True)

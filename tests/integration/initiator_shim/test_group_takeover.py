@@ -28,7 +28,6 @@ from tests.support.quorum_cluster import QUORUM, HandWrittenCluster, cluster
 from tests.support.shims import CHECK_CONDITION, GOOD, RESERVATION_CONFLICT
 
 DATA = 1
-LOG = 2
 KEY_A = 0xA
 KEY_B = 0xB
 ALL_P_VOLS = [PairRole.P_VOL] * 3

@@ -32,7 +32,6 @@ RULES = (
     f"initiator=*pairvol-shim,chap-user={USER},chap-secret-file=host.secret",
 )
 RequireTool = Callable[[str], str]
-Login = tuple[str, dict[str, str]]
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

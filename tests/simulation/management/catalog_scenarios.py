@@ -4,7 +4,6 @@ Each scenario starts with the volumes of ``invocations.SETUP``, and asserts its 
 """
 
 import asyncio
-import json
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any
@@ -12,6 +11,7 @@ from typing import Any
 from target.state.site_files import SiteFiles
 from tests.simulation.management.invocations import NODE
 from tests.simulation.management.state_disk import read_image
+from tests.simulation.management.steps import query
 from tests.simulation.management.world import ADDRESSES, World
 from tests.simulation.management.writer import Writer
 
@@ -27,21 +27,17 @@ def scenario(function: Scenario) -> Scenario:
     return function
 
 
-async def _query(world: World, command: str, site: str = "berlin") -> Any:
-    return json.loads((await world.pairvol(f"{command} --json", site)).output)
-
-
 async def _describe(world: World, site: str, key: str) -> dict[str, object]:
-    return {each["name"]: each[key] for each in (await _query(world, "volume list", site))["volumes"]}
+    return {each["name"]: each[key] for each in (await query(world, "volume list", site))["volumes"]}
 
 
 async def _list_hosts(world: World, site: str) -> dict[str, list[str]]:
-    own, *_ = (await _query(world, "host list", site))["sites"]
+    own, *_ = (await query(world, "host list", site))["sites"]
     return {host["name"]: host["volumes"] for host in own["hosts"] if host["managed"]}
 
 
 async def _count_snapshots(world: World, name: str, site: str = "berlin") -> int:
-    listed = (await _query(world, "snapshot list", site))["snapshots"]
+    listed = (await query(world, "snapshot list", site))["snapshots"]
     return sum((each["site"], each["name"], each["state"]) == (site, name, "valid") for each in listed)
 
 
@@ -52,7 +48,7 @@ async def _expect_refusal(world: World, line: str, text: str, site: str = "berli
 
 async def _expect_finding(world: World, kind: str, text: str, site: str = "berlin") -> list[str]:
     """Return the commands that health advises for its finding of ``kind`` that has ``text``."""
-    findings = (await _query(world, "health", site))["findings"]
+    findings = (await query(world, "health", site))["findings"]
     found = [each for each in findings if each["kind"] == kind and text in f"{each['text']} {each['detail']}"]
     assert len(found) == 1, findings
     return [fix["command"] for fix in found[0]["fixes"]]
@@ -94,7 +90,7 @@ async def _partitioned(world: World) -> AsyncIterator[None]:
 
 async def _write(world: World) -> Writer:
     """Write to each volume of the host NODE, and return the host."""
-    writer = Writer(world, await _query(world, f"host add {NODE}"))
+    writer = Writer(world, await query(world, f"host add {NODE}"))
     writer.start()
     await asyncio.sleep(2)
     await writer.stop()
@@ -362,7 +358,7 @@ async def replicas_that_both_sites_made_local_conflict_in_wwid_and_then_in_lun(w
     assert await writer.check("log") == "complete"
 
     for site in world.sites:
-        (finding,) = (await _query(world, "health", site))["findings"]
+        (finding,) = (await query(world, "health", site))["findings"]
         assert f"belongs to both log at {site} and log at" in finding["text"]
 
 
@@ -394,13 +390,13 @@ async def local_group_is_mapped_snapshotted_and_restored_as_a_whole(world: World
     await _add_local_group(world)
     assert wwids.items() <= (await _describe(world, "berlin", "wwid")).items()
     assert (await _describe(world, "berlin", "group"))["wal"] == "shop"
-    assert {each["name"] for each in (await _query(world, "health"))["volumes"] if each["group"] == "shop"} == {
+    assert {each["name"] for each in (await query(world, "health"))["volumes"] if each["group"] == "shop"} == {
         "solo",
         "wal",
     }
     assert (await _list_hosts(world, "berlin"))[NODE] == ["db", "log", "solo", "wal"]
     writer = await _write(world)
-    assert (await _query(world, "snapshot create shop first"))["volumes"] == ["solo", "wal"]
+    assert (await query(world, "snapshot create shop first"))["volumes"] == ["solo", "wal"]
     await world.must("snapshot create wal alone")
     await _expect_refusal(world, "snapshot restore wal alone", "group shop is no longer consistent")
     writer.start()
@@ -432,7 +428,7 @@ async def group_keeps_its_schedule_while_it_is_replicated_and_made_local_volume_
     await world.must("volume set solo --active-passive")
     await _expect_refusal(world, "volume set wal --active-active", "both active/active and active/passive")
     await asyncio.sleep(_SETTLE_SECONDS)
-    newest = (await _query(world, "snapshot list shop"))["snapshots"][-1]
+    newest = (await query(world, "snapshot list shop"))["snapshots"][-1]
     assert sorted(newest["volumes"]) == ["solo", "wal"], newest
     command, _ = await _expect_finding(world, "conflict", "group shop is only partly replicated")
     await _follow(world, command)
