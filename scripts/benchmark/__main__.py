@@ -16,13 +16,14 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from scripts.benchmark import background, commits, operations, scale, workloads
+from scripts.benchmark import background, commits, scale, workloads
 from scripts.benchmark.background import Background
 from scripts.benchmark.builds import THIS_BUILD, Build
+from scripts.benchmark.figures import select_medians
 from scripts.benchmark.measured_sites import Setup
 from scripts.benchmark.programs import Programs, output_of
 from scripts.benchmark.report import PUBLISHED, Origin, Report, is_missed
-from scripts.benchmark.rows import CHECK_ROWS, GIB, MAIN_ROWS, OTHER_ROWS, Row, Volume
+from scripts.benchmark.rows import CHECK_ROWS, ROWS, Row, Volume
 from scripts.benchmark.servers import Result, Servers
 from scripts.harness.witness import installed_etcd
 from storage_model.errors import PairvolError, UserError
@@ -38,8 +39,8 @@ _HEADER = (
 )
 _CODE_PATHS = "*.py", "*.c", "*.h"
 _DESCRIPTION = """\
-Measure pairvol under the loads of a cluster (about 9 minutes). The reference is tgt with one unreplicated file or, over
-the 2 ms link, the physical limit of one command per round trip and queue slot. The loads at the primary also run on a
+Measure pairvol under the loads of a cluster (about 5 minutes). The reference is tgt with one unreplicated file or, over
+the 2 ms link, the physical limit of one command per round trip and queue slot. Some replicated loads also run on a
 replicating QEMU. The figures are medians of the rounds.
 """
 _EPILOG = """\
@@ -56,7 +57,7 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     extent = parser.add_mutually_exclusive_group()
-    extent.add_argument("--all", action="store_true", help="measure everything but --check (34 minutes)")
+    extent.add_argument("--all", action="store_true", help="also run --background and --workloads (15 minutes)")
     extent.add_argument("--check", action="store_true", help="test wide regression limits, for CI (1 minute)")
     extent.add_argument("--only", nargs="+", metavar="TEXT", help="run the rows whose names contain any of these texts")
     extent.add_argument(
@@ -78,8 +79,8 @@ def _parser() -> argparse.ArgumentParser:
         "--workloads",
         nargs="*",
         metavar="TEXT",
-        help="measure commits, snapshots, a cluster and 500 volumes (13 minutes), or only the rows whose names contain "
-        f"any of these texts, such as: pgbench, commits, {', '.join(workloads.EXPERIMENTS)}",
+        help="measure commits, a cluster, copies and 500 volumes (7 minutes), or only the rows whose names contain "
+        f"any of these texts, such as: pgbench, {', '.join(workloads.EXPERIMENTS)}",
     )
     parser.add_argument(
         "--publish",
@@ -96,7 +97,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--against", type=Path, metavar="BIN", help="also measure the build whose commands are in the directory BIN"
     )
-    parser.add_argument("--rounds", type=int, default=3, metavar="N", help="rounds per row (default: %(default)s)")
+    parser.add_argument("--rounds", type=int, default=3, metavar="N", help="runs per figure (default: %(default)s)")
     parser.add_argument("--seconds", type=float, metavar="S", help="duration of a run (default: 2; 0.4 with --check)")
     parser.add_argument(
         "--directory", type=Path, default=Path("/var/tmp"), help="place of the volumes (default: %(default)s)"
@@ -107,13 +108,12 @@ def _parser() -> argparse.ArgumentParser:
 
 def _select_rows(options: argparse.Namespace) -> Sequence[Row]:
     """Return the rows that the options select. Raises UserError."""
-    every = MAIN_ROWS + OTHER_ROWS
     if options.scale is not None or options.background is not None or options.workloads is not None:
         return ()
     if not options.only:
-        return CHECK_ROWS if options.check else every if options.all else MAIN_ROWS
-    names = _match_names("--only", options.only, [str(row.run) for row in every])
-    return [row for row in every if str(row.run) in names]
+        return CHECK_ROWS if options.check else ROWS
+    names = _match_names("--only", options.only, [str(row.run) for row in ROWS])
+    return [row for row in ROWS if str(row.run) in names]
 
 
 def _select_workloads(options: argparse.Namespace) -> Sequence[str]:
@@ -202,6 +202,17 @@ async def _measure_rows(
     return results
 
 
+def _repeat(
+    experiment: Callable[[Setup], Awaitable[_T]], rounds: int, combine: Callable[[Sequence[_T]], _T]
+) -> Callable[[Setup], Awaitable[_T]]:
+    """Return an experiment that combines several rounds, because a single run can fall into a slow minute."""
+
+    async def run_rounds(setup: Setup) -> _T:
+        return combine([await experiment(setup) for _ in range(rounds)])
+
+    return run_rounds
+
+
 async def _run_experiment(
     name: str,
     experiment: Callable[[Setup], Awaitable[_T]],
@@ -229,7 +240,9 @@ async def _measure_workloads(
     figures = {}
     for name, experiment in workloads.EXPERIMENTS.items():
         if name in names:
-            figures[name] = await _run_experiment(name, experiment, setup, other_build, dict)
+            count = 1 if name == "installation" else rounds  # building it takes minutes
+            repeated = _repeat(experiment, count, select_medians)
+            figures[name] = await _run_experiment(name, repeated, setup, other_build, dict)
     return workloads.Workloads(times, figures)
 
 
@@ -240,8 +253,7 @@ async def _measure(rows: Sequence[Row], directory: Path, options: argparse.Names
     for number in signal.SIGINT, signal.SIGTERM:
         asyncio.get_running_loop().add_signal_handler(number, task.cancel)
     other_build = options.against and Build.installed_in(options.against)
-    builds = [THIS_BUILD, other_build] if other_build else [THIS_BUILD]
-    experiments = _select_experiments(options.scale, scale.EXPERIMENTS, is_all=options.all)
+    experiments = _select_experiments(options.scale, scale.EXPERIMENTS, is_all=False)
     workload_names = _select_workloads(options)
     if experiments and not installed_etcd():
         raise UserError("tools are missing: apt-get install etcd-server")
@@ -256,19 +268,16 @@ async def _measure(rows: Sequence[Row], directory: Path, options: argparse.Names
     if rows:
         async with AsyncExitStack() as stack:
             report.rows = await _measure_rows(rows, Servers(setup, stack), options, other_build)
-    if options.all:
-        report.operations, *others = [await operations.copies(replace(setup, build=build), GIB) for build in builds]
-        _print_figures(report.operations, *others)
     for name in experiments:
         report.scale |= await _run_experiment(name, scale.EXPERIMENTS[name], setup, other_build, dict)
     for name in _select_experiments(options.background, background.EXPERIMENTS, is_all=options.all):
-        experiment = background.EXPERIMENTS[name]
+        experiment = _repeat(background.EXPERIMENTS[name], options.rounds, Background.select_medians)
         report.background |= await _run_experiment(name, experiment, setup, other_build, Background.list_results)
-        report.background_origin = Origin(commit, machine)
+        report.background_origin = Origin(commit, f"{machine}; {options.rounds} runs per figure")
     if workload_names:
         report.workloads = await _measure_workloads(workload_names, setup, options.rounds, other_build)
         report.workloads_origin = Origin(
-            commit, f"{machine}, {await _describe_tgt()}; {options.rounds} runs per replay"
+            commit, f"{machine}, {await _describe_tgt()}; {options.rounds} runs per figure"
         )
     return report
 

@@ -1,4 +1,4 @@
-"""The cost of background work for hosts: a failover, resyncs, backups, ``volume move``, and a busy neighbour.
+"""The cost of background work for hosts: a failover, resyncs, backups, and a busy neighbour.
 
 Each experiment has a new installation. The host writes 4 KiB at random over a whole active/active volume, as fast as it
 can. Its reference is the same load on the same volume, undisturbed.
@@ -7,18 +7,16 @@ can. Its reference is the same load on the same volume, undisturbed.
 import asyncio
 import re
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 from typing import NamedTuple, Self
 
-from scripts.benchmark.figures import Figure, Figures
+from scripts.benchmark.figures import Figure, Figures, select_medians
 from scripts.benchmark.measured_sites import DISTANT, MeasuredSites, Setup, SharedVolume, wait_for_state
 from scripts.benchmark.programs import Trace
-from scripts.benchmark.rows import GIB, KIB, MIB, TIB, Load, format_size
+from scripts.benchmark.rows import GIB, MIB, TIB, Load, format_size
 from scripts.benchmark.timeline import Phase, Timeline
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from target.testing.harness.waiting import wait_until
 
@@ -58,6 +56,18 @@ class Background:
 
     def __or__(self, other: Self) -> "Background":
         return Background(self.impacts | other.impacts, self.figures | other.figures, other.timeline or self.timeline)
+
+    @staticmethod
+    def select_medians(rounds: Sequence["Background"]) -> "Background":
+        """Return the median of each result of one experiment. The timeline belongs to the median of its resync."""
+        impacts = {}
+        timeline = None
+        for name in rounds[0].impacts:
+            ordered = sorted(rounds, key=lambda each: each.impacts[name].ratio)
+            middle = ordered[len(rounds) // 2]
+            impacts[name] = middle.impacts[name]
+            timeline = middle.timeline
+        return Background(impacts, select_medians([each.figures for each in rounds]), timeline)
 
     def list_results(self) -> dict[str, object]:
         return {f"host writes during {name}": impact for name, impact in self.impacts.items()} | {**self.figures}
@@ -99,16 +109,6 @@ async def distant(setup: Setup) -> Background:
         return await _measure_copies(setup, sites, volume, ", 2 ms link")
 
 
-async def snapshots(setup: Setup) -> Background:
-    """Measure the same as :func:`copies`, on a volume with two older snapshots."""
-    async with MeasuredSites.run(setup) as sites:
-        volume = await sites.add_full_volume("db", setup.length(_VOLUME_BYTES))
-        for name in "monday", "tuesday":
-            await sites.berlin.manage("snapshot create", name=volume.name, snapshot=name)
-        await sites.overwrite(volume, volume.size_bytes)  # or the reference would wait for copy-before-write
-        return await _measure_copies(setup, sites, volume, ", older snapshots")
-
-
 async def _measure_copies(setup: Setup, sites: MeasuredSites, volume: SharedVolume, suffix: str) -> Background:
     host = _Host(setup, sites, volume)
     size_bytes = volume.size_bytes
@@ -120,7 +120,7 @@ async def _measure_copies(setup: Setup, sites: MeasuredSites, volume: SharedVolu
 
     await sites.berlin.manage("pair split", name=volume.name, force=True)
     impacts = {}
-    if not suffix:  # the variants concern only the copies
+    if not suffix:  # the delayed link concerns only the copies
         impacts["suspended replication"] = Impact(await host.measure_iops(), undisturbed_iops)
     await sites.overwrite(volume, size_bytes)
     name = f"a resync of {format_size(size_bytes)}{suffix}"
@@ -133,18 +133,6 @@ async def _measure_copies(setup: Setup, sites: MeasuredSites, volume: SharedVolu
     name = f"a backup of {format_size(changed_bytes)}{suffix}"
     impacts[name] = await host.measure_during(back_up, changed_bytes, undisturbed_iops)
     return Background(impacts)
-
-
-async def move(setup: Setup) -> Background:
-    """Measure the host while the secondary replica moves to a new file."""
-    async with MeasuredSites.run(setup) as sites:
-        volume = await sites.add_full_volume("db", setup.length(_VOLUME_BYTES))
-        host = _Host(setup, sites, volume)
-        undisturbed_iops = await host.measure_iops()
-        file = str(sites.directory / "moved.img")
-        work = partial(sites.paris.manage, "volume move", name=volume.name, site="paris", file=file, force=True)
-        impact = await host.measure_during(work, volume.size_bytes, undisturbed_iops)
-    return Background({f"`volume move` of {format_size(volume.size_bytes)}": impact})
 
 
 class _Period(NamedTuple):
@@ -226,31 +214,6 @@ async def neighbour(setup: Setup) -> Background:
     )
 
 
-async def tracking(setup: Setup) -> Background:
-    """Measure the bytes that the source and the vault read for a backup of 1 %, after a restart and a failover."""
-    figures = {}
-    async with MeasuredSites.run(setup) as sites:
-        volume = await sites.add_full_volume("db", setup.length(_VOLUME_BYTES))
-        vault = await sites.add_backup(volume)
-        changes = Load(write_percent=100, span=volume.size_bytes, is_sequential=True)
-        events = ("a restart of both arrays", sites.restart, sites.berlin), ("a failover", sites.fail_over, sites.paris)
-        for event, cause, source in events:
-            await setup.programs.run(volume.berlin_url, changes, count=volume.size_bytes // 100 // (4 * KIB))
-            await cause(volume)
-            before = _count_read_bytes(source) + _count_read_bytes(vault)
-            await source.manage("backup run", name=volume.name)
-            read_bytes = _count_read_bytes(source) + _count_read_bytes(vault) - before
-            name = f"data read by a backup after {event}, if 1 % of {format_size(volume.size_bytes)} has changed"
-            figures[name] = Figure(round(100 * read_bytes / volume.size_bytes, 2), "% of the volume")
-    return Background(figures=figures)
-
-
-def _count_read_bytes(site: ManagedSite) -> int:
-    """Return the bytes that an array has read since its start, including those from the page cache."""
-    counters = dict(line.split(": ") for line in Path(f"/proc/{site.process.pid}/io").read_text().splitlines())
-    return int(counters["rchar"])
-
-
 async def scattered(setup: Setup) -> Background:
     """Measure the bytes that the resync has to compare after a few scattered writes and a crash.
 
@@ -269,6 +232,5 @@ async def scattered(setup: Setup) -> Background:
 
 
 EXPERIMENTS: dict[str, Callable[[Setup], Awaitable[Background]]] = {
-    experiment.__name__: experiment
-    for experiment in (copies, distant, snapshots, failover, move, neighbour, tracking, scattered)
+    experiment.__name__: experiment for experiment in (copies, distant, failover, neighbour, scattered)
 }

@@ -23,7 +23,6 @@ class Operation(StrEnum):
     WRITE = auto()
     FUA = auto()
     FLUSH = auto()
-    UNMAP = auto()
 
 
 @dataclass(slots=True)
@@ -48,17 +47,6 @@ def read_recording(name: str) -> list[Command]:
     lines = (RECORDINGS / f"{name}.txt").read_text().splitlines()
     records = (line.split() for line in lines if not line.startswith("#"))
     return [Command(Operation(operation), *map(int, numbers)) for operation, *numbers in records]
-
-
-def build_commits(
-    count: int, length_bytes: int, stride_bytes: int, write: Operation = Operation.WRITE
-) -> list[Command]:
-    """Return ``count`` writes at queue depth 1, each followed by a flush."""
-    commands = []
-    for number in range(count):
-        commands.append(Command(write, number * stride_bytes // BLOCK_BYTES, length_bytes // BLOCK_BYTES))
-        commands.append(Command(Operation.FLUSH))
-    return commands
 
 
 def build_fill(commands: Sequence[Command]) -> list[Command]:

@@ -1,4 +1,4 @@
-"""The time of a database's commits beside tgt: recorded traces of PostgreSQL, and synthetic logs.
+"""The time of a database's commits beside tgt, from recorded traces of PostgreSQL.
 
 pairvol serves an active/active volume. tgt serves one unreplicated file on the same kind of disk, and has neither a
 replication link nor snapshots.
@@ -7,69 +7,46 @@ replication link nor snapshots.
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
-from functools import partial
 from itertools import groupby
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
 from scripts.benchmark.builds import Build
-from scripts.benchmark.command_traces import Command, Operation, build_commits, build_fill, read_recording
+from scripts.benchmark.command_traces import Operation, build_fill, read_recording
 from scripts.benchmark.measured_sites import DISTANT, LOOPBACK, Hardware, MeasuredSites, Setup, SharedVolume
 from scripts.benchmark.programs import tgt
-from scripts.benchmark.rows import KIB, VOLUME_BYTES
+from scripts.benchmark.rows import VOLUME_BYTES
 from scripts.benchmark.servers import create_sparse
 
-_SLOW_DISKS = Hardware(has_slow_disks=True)
 _DISTANT_SLOW_DISKS = Hardware(is_distant=True, has_slow_disks=True)
 
-_TRACES: dict[str, Callable[[], list[Command]]] = {
-    "pgbench, 1 client": partial(read_recording, "pgbench-1"),
-    "pgbench, 8 clients": partial(read_recording, "pgbench-8"),
-    "log of 64 KiB commits": partial(build_commits, 256, 64 * KIB, stride_bytes=64 * KIB),
-    "4 KiB commits": partial(build_commits, 128, 4 * KIB, stride_bytes=128 * KIB),
-    "4 KiB O_DSYNC writes": partial(build_commits, 128, 4 * KIB, stride_bytes=128 * KIB, write=Operation.FUA),
-}
+_RECORDINGS = {"pgbench, 1 client": "pgbench-1", "pgbench, 8 clients": "pgbench-8"}
 
 
 @dataclass(frozen=True, slots=True)
 class Replay:
-    """A row of the tables: a trace, and the conditions of its replay."""
+    """A row of the table: a trace, and the conditions of its replay."""
 
     trace: str
     hardware: Hardware
     has_snapshot: bool = False
-    is_at_secondary: bool = False
 
     def describe_conditions(self) -> str:
-        details = {"after a snapshot": self.has_snapshot, "at the secondary": self.is_at_secondary}
-        return ", ".join([str(self.hardware), *(detail for detail, applies in details.items() if applies)])
+        return f"{self.hardware}, after a snapshot" if self.has_snapshot else str(self.hardware)
 
     def __str__(self) -> str:
         return f"{self.trace}: {self.describe_conditions()}"
 
 
-RECORDED = tuple(
-    replay
-    for trace in ("pgbench, 1 client", "pgbench, 8 clients")
-    for replay in (
-        Replay(trace, LOOPBACK),
-        Replay(trace, LOOPBACK, has_snapshot=True),
-        Replay(trace, _SLOW_DISKS, has_snapshot=True),
-        Replay(trace, DISTANT),
-        Replay(trace, _DISTANT_SLOW_DISKS),
-    )
+REPLAYS = (
+    Replay("pgbench, 1 client", LOOPBACK),
+    Replay("pgbench, 1 client", LOOPBACK, has_snapshot=True),
+    Replay("pgbench, 1 client", DISTANT),
+    Replay("pgbench, 1 client", _DISTANT_SLOW_DISKS),
+    Replay("pgbench, 8 clients", LOOPBACK),
+    Replay("pgbench, 8 clients", DISTANT),
 )
-SYNTHETIC = (
-    Replay("log of 64 KiB commits", LOOPBACK),
-    Replay("log of 64 KiB commits", LOOPBACK, has_snapshot=True),
-    Replay("log of 64 KiB commits", _SLOW_DISKS),
-    Replay("log of 64 KiB commits", _SLOW_DISKS, has_snapshot=True),
-    Replay("4 KiB commits", _DISTANT_SLOW_DISKS),
-    Replay("4 KiB commits", _DISTANT_SLOW_DISKS, is_at_secondary=True),
-    Replay("4 KiB O_DSYNC writes", _SLOW_DISKS),
-)
-REPLAYS = RECORDED + SYNTHETIC
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +87,7 @@ class _Pairvol:
         """Establish the conditions of one run, and yield the URL for it."""
         if replay.has_snapshot:
             await self.sites.berlin.manage("snapshot create", name=self.volume.name, snapshot="hourly")
-        yield self.volume.paris_url if replay.is_at_secondary else self.url
+        yield self.url
         if replay.has_snapshot:
             await self.sites.berlin.manage("snapshot delete", name=self.volume.name, snapshot="hourly", force=True)
             await self.sites.write_back()
@@ -157,7 +134,7 @@ async def measure(
 
 async def _compare(replay: Replay, servers: Sequence[_Pairvol | _Tgt], setup: Setup, rounds: int) -> CommitTime:
     """Alternate between the servers, because a machine's speed drifts. They are in the order of CommitTime's fields."""
-    commands = _TRACES[replay.trace]()
+    commands = read_recording(_RECORDINGS[replay.trace])
     flushes = [number for number, command in enumerate(commands) if command.operation is Operation.FLUSH]
     commit_count = setup.count(len(flushes))
     commands = commands[: flushes[commit_count - 1] + 1]

@@ -1,5 +1,6 @@
 """The results of an experiment."""
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 
@@ -18,3 +19,8 @@ class Figure(NamedTuple):
 
 Figures = dict[str, Figure]
 """Figures by description."""
+
+
+def select_medians(rounds: Sequence[Figures]) -> Figures:
+    """Return the figure with the median value for each description. All rounds must have the same descriptions."""
+    return {name: sorted(each[name] for each in rounds)[len(rounds) // 2] for name in rounds[0]}

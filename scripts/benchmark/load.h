@@ -40,7 +40,6 @@ static inline double now(void) {
 void open_volume(const char *url, const char *initiator_name);
 void send_transfer(struct slot *slot, bool is_write, uint64_t offset);
 void send_flush(struct slot *slot);
-void send_unmap(struct slot *slot, uint64_t offset); /* iSCSI only */
 void wait_for_responses(void); /* calls complete() for each response */
 void close_volume(void);
 

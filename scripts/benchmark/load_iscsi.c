@@ -114,13 +114,6 @@ void send_flush(struct slot *slot) {
         fail(session, "sending a command");
 }
 
-void send_unmap(struct slot *slot, uint64_t offset) {
-    struct iscsi_context *session = sessions[slot->number % options.sessions];
-    struct unmap_list range = {offset / block_length, slot->length / block_length};
-    if (!iscsi_unmap_task(session, lun, 0, 0, &range, 1, on_response, slot))
-        fail(session, "sending a command");
-}
-
 void wait_for_responses(void) {
     if (!serve(options.sessions, RESPONSE_TIMEOUT_MS))
         fail(sessions[0], "waiting for a response");

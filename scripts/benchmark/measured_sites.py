@@ -2,7 +2,7 @@
 
 import re
 import time
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass, replace
 from functools import partial
@@ -10,6 +10,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple, Self
 
+from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.pair_client import report_pair_status
 from scripts.benchmark.builds import Build
 from scripts.benchmark.programs import INITIATOR, Programs, output_of
@@ -19,6 +20,8 @@ from scripts.harness.witness import EtcdProcess
 from storage_model.options.token import VaultToken
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import HostService, PairStatus
+from storage_model.standards.scsi_task import ScsiStatus
+from target.demo.disk import DemoDisk, format_outcome
 from target.testing.harness.arrays import Shim
 from target.testing.harness.processes import ProcessFailed, free_port, running
 from target.testing.harness.waiting import wait_until
@@ -154,6 +157,12 @@ class MeasuredSites(ManagedSites):
         shim = Shim(self.directory, added["shim"]["token"], "--listen=127.0.0.1:0", name=f"shim-{site}")
         return await self._stack.enter_async_context(running(self._setup.build.select(shim)))
 
+    async def win(self, disk: DemoDisk) -> float:
+        """Wait until the quorum disk is armed, and return the milliseconds of the RESERVE that wins it."""
+        await wait_for_state(self.berlin, "quorum", "armed")
+        await disk.read(0)  # clears the unit attentions
+        return await time_command(disk.reserve())
+
     async def replicate(self, volume: SharedVolume, mode: str) -> Copy:
         """Replicate a local volume, and return the statistics of its initial copy."""
         await self.berlin.manage("volume add", name=volume.name, mode=mode)
@@ -209,6 +218,15 @@ class MeasuredSites(ManagedSites):
         """Start berlin's array after :meth:`fail_over`, and wait until the resync has begun."""
         await self.berlin.start()
         await wait_for_pairs(self.paris, [volume.lun], _is_mirroring)
+
+
+async def time_command(command: Awaitable[ScsiOutcome]) -> float:
+    """Return the milliseconds of a command. Raises ProcessFailed unless its status is GOOD."""
+    started = time.perf_counter()
+    outcome = await command
+    if outcome.status != ScsiStatus.GOOD:
+        raise ProcessFailed(f"a command to the quorum disk failed with {format_outcome(outcome)}")
+    return 1000 * (time.perf_counter() - started)
 
 
 def has_failed_over(status: PairStatus) -> bool:

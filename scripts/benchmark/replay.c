@@ -51,8 +51,6 @@ void send_next(struct slot *slot) {
     uint64_t offset = command->lba * BLOCK_BYTES;
     if (strcmp(command->operation, "flush") == 0)
         send_flush(slot);
-    else if (strcmp(command->operation, "unmap") == 0)
-        send_unmap(slot, offset);
     else if (slot->length <= MAX_WRITE_BYTES)
         send_transfer(slot, strcmp(command->operation, "read") != 0, offset);
     else

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import msgspec
@@ -11,7 +11,7 @@ from scripts.benchmark import chart, commits, timeline
 from scripts.benchmark.background import Background, Impact
 from scripts.benchmark.chart import Contender, format_figure
 from scripts.benchmark.figures import Figure, Figures
-from scripts.benchmark.rows import CHART_RUNS, MAIN_ROWS, MIB, OTHER_ROWS, Row
+from scripts.benchmark.rows import CHART_RUNS, MIB, ROWS, Row
 from scripts.benchmark.servers import Result
 from scripts.benchmark.workloads import Workloads
 
@@ -20,8 +20,9 @@ PUBLISHED = Path(__file__).with_name("results.json")
 BAR_CHART = "target/docs/performance.svg"
 TIMELINE_CHART = "target/docs/performance-timeline.svg"
 _NOT_MEASURED = "The published run does not include these figures.\n"
-_VERSUS_TGT = [row for row in MAIN_ROWS if row.reference is not None]
-_VERSUS_LINK = [row for row in MAIN_ROWS if row.reference is None]
+_RESULT_COLUMNS = "volume", "load", "IOPS", "p99 µs"
+_VERSUS_TGT = [row for row in ROWS if row.reference is not None]
+_VERSUS_LINK = [row for row in ROWS if row.reference is None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,9 +31,6 @@ class Origin:
 
     commit: str = ""
     environment: str = ""
-
-    def format_caption(self) -> str:
-        return f"\nMeasured at commit {self.commit}.\n"
 
 
 @dataclass
@@ -44,7 +42,6 @@ class Report:
 
     origin: Origin
     rows: dict[str, Result] = field(default_factory=dict)
-    operations: dict[str, str] = field(default_factory=dict)
     scale: Figures = field(default_factory=dict)
     background_origin: Origin = Origin()
     background: Background = field(default_factory=Background)
@@ -66,37 +63,30 @@ class Report:
         scale = {name: Figure(**figure) for name, figure in saved.get("scale", {}).items()}
         return msgspec.convert(saved | {"rows": rows, "scale": scale}, cls)
 
-    def table(self, rows: Sequence[Row]) -> str:
-        """Return a table of ``rows``, which must have the same kind of reference."""
-        reference = "link limit" if rows[0].reference is None else "tgt IOPS"
-        columns = ["volume", "load", "IOPS", "median µs", "p99 µs", reference, "ratio"]
+    def load_table(self, rows: Sequence[Row]) -> str:
+        """Return a table of rows whose reference is tgt. The last cell is empty unless QEMU has run the load too."""
         lines = []
         for row in rows:
             result = self.rows[str(row.run)]
-            figures = map(format_figure, result[:4])
-            lines.append([row.run.volume, str(row.run.load), *figures, _ratio(row, result)])
-        return _table(columns, lines)
+            qemu_ratio = "" if result.qemu_ratio is None else _bold_if_slower(result.qemu_ratio)
+            lines.append([*_describe(row, result), _bold_if_slower(result.ratio), qemu_ratio])
+        return _table([*_RESULT_COLUMNS, "ratio to tgt", "ratio to QEMU"], lines)
 
-    def qemu_table(self) -> str:
-        """Return a table of the rows that QEMU has run too."""
+    def link_table(self, rows: Sequence[Row]) -> str:
+        """Return a table of rows whose reference is the limit of the delayed link."""
         lines = []
-        for row in MAIN_ROWS:
-            result = self.rows.get(str(row.run))
-            if result and result.qemu_iops is not None and result.qemu_ratio is not None:
-                figures = map(format_figure, (result.iops, result.qemu_iops))
-                lines.append([str(row.run.load), *figures, _bold_if_slower(result.qemu_ratio)])
-        return _table(["load", "primary IOPS", "QEMU IOPS", "ratio"], lines) if lines else _NOT_MEASURED
-
-    def scale_table(self) -> str:
-        return _figure_table(self.scale)
+        for row in rows:
+            result = self.rows[str(row.run)]
+            lines.append([*_describe(row, result), format_figure(result.reference_iops)])
+        return _table([*_RESULT_COLUMNS, "link limit"], lines)
 
     def impact_table(self) -> str:
         columns = ["during", "host IOPS", "undisturbed IOPS", "ratio", "seconds", "MiB/s"]
         return _table(columns, ([name, *_format_impact(each)] for name, each in self.background.impacts.items()))
 
-    def commit_table(self, replays: Sequence[commits.Replay]) -> str:
+    def commit_table(self) -> str:
         lines = []
-        for replay in replays:
+        for replay in commits.REPLAYS:
             result = self.workloads.commits.get(str(replay))
             if result is None:  # the row is newer than the published run
                 continue
@@ -104,14 +94,11 @@ class Report:
             lines.append([replay.trace, replay.describe_conditions(), *times, _bold_if_slower(result.tgt.ratio)])
         return _table(["load", "conditions", "ms per commit", "tgt, ms per commit", "ratio"], lines)
 
-    def snapshot_table(self) -> str:
-        return _figure_table(self.workloads.figures["discard"] | self.workloads.figures["memory"])
-
     def environment_table(self) -> str:
         parts = {
             "background work": self.background_origin,
-            "databases, snapshots, clusters, large installation": self.workloads_origin,
-            "all others": self.origin,
+            "PostgreSQL, quorum disk, initial copy, large installation": self.workloads_origin,
+            "loads, distant sites": self.origin,
         }
         lines = ([name, origin.commit, origin.environment] for name, origin in parts.items())
         return _table(["tables", "commit", "machine and software"], lines)
@@ -129,46 +116,26 @@ class Report:
         return groups
 
 
-_Part = Callable[[Report], str]
-
-
-def _add_caption(part: _Part) -> _Part:
-    return lambda report: part(report) + report.origin.format_caption()
-
-
-def _add_background_caption(part: _Part) -> _Part:
-    return lambda report: part(report) + report.background_origin.format_caption()
-
-
-def _add_workloads_caption(part: _Part) -> _Part:
-    return lambda report: part(report) + report.workloads_origin.format_caption()
-
-
-def _show_experiment(name: str) -> _Part:
-    return _add_workloads_caption(lambda report: _figure_table(report.workloads.figures.get(name, {})))
+def _show_experiment(name: str) -> Callable[[Report], str]:
+    return lambda report: _figure_table(report.workloads.figures.get(name, {}))
 
 
 def _link_timeline(report: Report) -> str:
     return f"![{timeline.describe(report.get_timeline())}\n]({Path(TIMELINE_CHART).name})\n"
 
 
-PAGE_PARTS: dict[str, _Part] = {
-    "bench-chart": _add_caption(lambda report: f"![{chart.describe(report.chart_groups())}\n]({BAR_CHART})\n"),
-    "bench-timeline": _add_background_caption(_link_timeline),
-    "bench-background-work": _add_background_caption(Report.impact_table),
-    "bench-background-costs": _add_background_caption(lambda report: _figure_table(report.background.figures)),
-    "bench-postgresql": _add_workloads_caption(lambda report: report.commit_table(commits.RECORDED)),
-    "bench-commits": _add_workloads_caption(lambda report: report.commit_table(commits.SYNTHETIC)),
-    "bench-snapshots": _add_workloads_caption(Report.snapshot_table),
+PAGE_PARTS: dict[str, Callable[[Report], str]] = {
+    "bench-chart": lambda report: f"![{chart.describe(report.chart_groups())}\n]({BAR_CHART})\n",
+    "bench-loads": lambda report: report.load_table(_VERSUS_TGT),
+    "bench-delayed-link": lambda report: report.link_table(_VERSUS_LINK),
+    "bench-postgresql": Report.commit_table,
     "bench-quorum-disk": _show_experiment("quorum"),
     "bench-read-modes": _show_experiment("reads"),
+    "bench-initial-copy": _show_experiment("initial_copy"),
     "bench-installation": _show_experiment("installation"),
-    "bench-versus-qemu": _add_caption(Report.qemu_table),
-    "bench-scale": _add_caption(Report.scale_table),
-    "bench-versus-tgt": _add_caption(lambda report: report.table(_VERSUS_TGT)),
-    "bench-delayed-link": _add_caption(lambda report: report.table(_VERSUS_LINK)),
-    "bench-other-loads": _add_caption(lambda report: report.table(OTHER_ROWS)),
-    "bench-operations": _add_caption(lambda report: _table(["operation", "result"], report.operations.items())),
+    "bench-timeline": _link_timeline,
+    "bench-background-work": Report.impact_table,
+    "bench-background-costs": lambda report: _figure_table(report.background.figures),
     "bench-environment": Report.environment_table,
 }
 """The generated parts of the documentation, by name."""
@@ -178,8 +145,10 @@ def is_missed(row: Row, result: Result) -> bool:
     return row.limit is not None and result.ratio < row.limit
 
 
-def _ratio(row: Row, result: Result) -> str:
-    return _bold_if_slower(result.ratio) if row.reference else f"{result.ratio:.2f}"
+def _describe(row: Row, result: Result) -> list[str]:
+    """Return the cells of ``_RESULT_COLUMNS``. The page says once that all loads have a reservation."""
+    load = replace(row.run.load, is_reserved=False)
+    return [row.run.volume, str(load), format_figure(result.iops), format_figure(result.p99_us)]
 
 
 def _bold_if_slower(ratio: float) -> str:

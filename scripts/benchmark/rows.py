@@ -16,17 +16,20 @@ ROUND_TRIP_SECONDS = 0.002
 
 
 class Volume(StrEnum):
-    """A volume under test. The pairs have TLS and a witness, and are active/active unless their name says otherwise."""
+    """A volume under test. The pairs have TLS and a witness.
+
+    A cluster's volume is in the group of a quorum disk, as ``pacemaker.md`` recommends. The others are active/active.
+    """
 
     TGT = "tgt"
     QEMU = "QEMU"
     UNREPLICATED = "unreplicated"
-    SHIM = "unreplicated, via shim"
+    CLUSTER = "cluster"
+    CLUSTER_WITHOUT_SHIM = "cluster, without the shim"
     P_VOL = "primary"
     S_VOL = "secondary"
     DISTANT_P_VOL = "primary, 2 ms link"
     DISTANT_S_VOL = "secondary, 2 ms link"
-    ACTIVE_PASSIVE = "primary, active/passive"
 
 
 def format_size(length: int) -> str:
@@ -98,8 +101,8 @@ def _versus_tgt(volume: Volume, load: Load, limit: float | None = None) -> Row:
     return Row(Run(volume, load), Run(Volume.TGT, load), limit)
 
 
-def _versus_tgt_and_qemu(load: Load) -> Row:
-    return replace(_versus_tgt(Volume.P_VOL, load), has_qemu=True)
+def _versus_tgt_and_qemu(volume: Volume, load: Load) -> Row:
+    return replace(_versus_tgt(volume, load), has_qemu=True)
 
 
 def _versus_link(volume: Volume, load: Load) -> Row:
@@ -112,59 +115,44 @@ _RESERVED_READ = Load(is_reserved=True)
 _RESERVED_WRITE = Load(write_percent=100, is_reserved=True)
 _WIDE_WRITE = replace(_RESERVED_WRITE, span=VOLUME_BYTES)
 _LONE_WRITE = replace(_RESERVED_WRITE, depth=1)
-_LONG_READ = Load(length=256 * KIB, depth=16, is_sequential=True)
-_LONG_WRITE = replace(_LONG_READ, write_percent=100)
+_COMMIT = replace(_LONE_WRITE, is_flushed=True)
+_FILE_COPY = replace(_RESERVED_WRITE, length=MIB, depth=8, span=2 * GIB, is_sequential=True)
 
-MAIN_ROWS = (
-    _versus_tgt(Volume.UNREPLICATED, _READ),
+ROWS = (
     _versus_tgt(Volume.UNREPLICATED, _RESERVED_READ),
-    _versus_tgt(Volume.UNREPLICATED, _WRITE),
     _versus_tgt(Volume.UNREPLICATED, _RESERVED_WRITE),
-    _versus_tgt(Volume.UNREPLICATED, replace(_WRITE, length=512)),
-    _versus_tgt(Volume.UNREPLICATED, replace(_READ, span=2 * GIB, is_uncached=True)),
-    _versus_tgt(Volume.UNREPLICATED, replace(_WRITE, depth=16, is_flushed=True)),
-    _versus_tgt(Volume.UNREPLICATED, replace(_WRITE, depth=16, is_fua=True)),
-    _versus_tgt(Volume.UNREPLICATED, replace(_WRITE, span=VOLUME_BYTES)),
-    _versus_tgt_and_qemu(_RESERVED_READ),
+    _versus_tgt(Volume.UNREPLICATED, replace(_RESERVED_READ, span=2 * GIB, is_uncached=True)),
+    _versus_tgt(Volume.UNREPLICATED, _COMMIT),
+    _versus_tgt_and_qemu(Volume.CLUSTER, _RESERVED_READ),
+    _versus_tgt_and_qemu(Volume.CLUSTER, _RESERVED_WRITE),
+    _versus_tgt_and_qemu(Volume.CLUSTER, _COMMIT),
+    _versus_tgt_and_qemu(Volume.CLUSTER, _FILE_COPY),
+    _versus_tgt(Volume.CLUSTER_WITHOUT_SHIM, _RESERVED_READ),
+    _versus_tgt(Volume.CLUSTER_WITHOUT_SHIM, _RESERVED_WRITE),
+    _versus_tgt_and_qemu(Volume.P_VOL, _RESERVED_READ),
+    _versus_tgt_and_qemu(Volume.P_VOL, _RESERVED_WRITE),
+    _versus_tgt_and_qemu(Volume.P_VOL, _WIDE_WRITE),
+    _versus_tgt_and_qemu(Volume.P_VOL, _COMMIT),
     _versus_tgt(Volume.S_VOL, _RESERVED_READ),
-    _versus_tgt_and_qemu(_WRITE),
-    _versus_tgt_and_qemu(_RESERVED_WRITE),
     _versus_tgt(Volume.S_VOL, _RESERVED_WRITE),
-    _versus_tgt_and_qemu(_WIDE_WRITE),
-    _versus_tgt_and_qemu(replace(_WRITE, span=VOLUME_BYTES, depth=1)),
-    _versus_tgt_and_qemu(replace(_WIDE_WRITE, write_percent=30, length=8 * KIB)),
-    _versus_tgt(Volume.P_VOL, replace(_RESERVED_WRITE, depth=16, is_flushed=True)),
-    _versus_tgt_and_qemu(replace(_LONE_WRITE, is_flushed=True)),
-    _versus_tgt_and_qemu(replace(_RESERVED_WRITE, length=MIB, depth=8, span=2 * GIB, is_sequential=True)),
-    _versus_link(Volume.DISTANT_P_VOL, _LONE_WRITE),
-    _versus_link(Volume.DISTANT_S_VOL, _LONE_WRITE),
-    _versus_link(Volume.DISTANT_S_VOL, replace(_LONE_WRITE, is_flushed=True)),
-    _versus_link(Volume.DISTANT_S_VOL, replace(_LONE_WRITE, length=64 * KIB)),
-    _versus_link(Volume.DISTANT_P_VOL, _WIDE_WRITE),
     _versus_link(Volume.DISTANT_P_VOL, replace(_RESERVED_READ, depth=1)),
+    _versus_link(Volume.DISTANT_P_VOL, _LONE_WRITE),
+    _versus_link(Volume.DISTANT_P_VOL, _COMMIT),
+    _versus_link(Volume.DISTANT_P_VOL, _WIDE_WRITE),
+    _versus_link(Volume.DISTANT_S_VOL, _LONE_WRITE),
+    _versus_link(Volume.DISTANT_S_VOL, _COMMIT),
 )
-"""The loads of a cluster: replicated, reserved, large and flushed."""
+"""The published rows. The host holds a persistent reservation, as in a cluster."""
 
 CHART_RUNS = {
     Run(Volume.UNREPLICATED, _RESERVED_READ): "Unreplicated read",
     Run(Volume.UNREPLICATED, _RESERVED_WRITE): "Unreplicated write",
-    Run(Volume.P_VOL, _RESERVED_READ): "Replicated read",
-    Run(Volume.P_VOL, _RESERVED_WRITE): "Replicated write",
-    Run(Volume.P_VOL, replace(_RESERVED_WRITE, depth=16, is_flushed=True)): "Replicated write + flush, depth 16",
-    Run(Volume.P_VOL, replace(_LONE_WRITE, is_flushed=True)): "Replicated write + flush, depth 1",
+    Run(Volume.CLUSTER, _RESERVED_READ): "Cluster read",
+    Run(Volume.CLUSTER, _RESERVED_WRITE): "Cluster write",
+    Run(Volume.CLUSTER, _COMMIT): "Cluster write + flush, depth 1",
+    Run(Volume.P_VOL, _RESERVED_WRITE): "Active/active write",
 }
-"""The main rows that the README's chart shows, with their titles."""
-
-OTHER_ROWS = (
-    _versus_tgt(Volume.UNREPLICATED, replace(_READ, depth=1)),
-    _versus_tgt(Volume.UNREPLICATED, replace(_WRITE, depth=1)),
-    _versus_tgt(Volume.UNREPLICATED, _LONG_READ),
-    _versus_tgt(Volume.UNREPLICATED, _LONG_WRITE),
-    _versus_tgt(Volume.SHIM, _READ),
-    _versus_tgt(Volume.SHIM, _WRITE),
-    _versus_tgt(Volume.ACTIVE_PASSIVE, _READ),
-    _versus_tgt(Volume.ACTIVE_PASSIVE, _WRITE),
-)
+"""The rows that the README's chart shows, with their titles."""
 
 # The limits of --check. Each lies well between the usual ratio and the ratio with the regression that its comment
 # names. A reference that differs from the run in only one respect keeps the ratio independent of the machine.

@@ -1,7 +1,7 @@
 """The volumes under test, each started on first use, and the measurement of a row on them."""
 
 import os
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 from statistics import median
@@ -9,10 +9,11 @@ from typing import NamedTuple
 
 from scripts.benchmark.builds import THIS_BUILD, Build
 from scripts.benchmark.measured_sites import (
-    ACTIVE_ACTIVE,
-    ACTIVE_PASSIVE,
+    DATA_LUN,
     DISTANT,
+    HOST,
     LOOPBACK,
+    QUORUM_LUN,
     Hardware,
     MeasuredSites,
     Setup,
@@ -20,7 +21,8 @@ from scripts.benchmark.measured_sites import (
 )
 from scripts.benchmark.programs import Sample, replicating_qemu, tgt
 from scripts.benchmark.rows import CACHED_BYTES, ROUND_TRIP_SECONDS, VOLUME_BYTES, Load, Row, Volume
-from target.testing.harness.arrays import ArrayProgram, Shim
+from target.demo.disk import DemoDisk
+from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.processes import running
 
 
@@ -124,26 +126,41 @@ class Servers:
                 options = "--portal=127.0.0.1:0", f"--volume={VOLUME_BYTES},file={image}"
                 array = await enter(running(build.select(ArrayProgram(directory, *options, name="array"))))
                 return {volume: array.urls[0]}
-            case Volume.SHIM:
-                portal = (await self._url(_Server(Volume.UNREPLICATED, build))).split("/")[2]
-                options = "--listen=127.0.0.1:0", f"--array={portal}"
-                return {volume: (await enter(running(build.select(Shim(directory, *options, name="shim"))))).urls[0]}
-            case Volume.ACTIVE_PASSIVE:
-                return {volume: (await self._start_pair(build, ACTIVE_PASSIVE)).berlin_url}
+            case Volume.CLUSTER | Volume.CLUSTER_WITHOUT_SHIM:
+                return await self._start_cluster(build)
             case Volume.P_VOL | Volume.S_VOL:
-                pair = await self._start_pair(build, ACTIVE_ACTIVE)
+                pair = await self._start_pair(build)
                 return {Volume.P_VOL: pair.berlin_url, Volume.S_VOL: pair.paris_url}
             case Volume.DISTANT_P_VOL | Volume.DISTANT_S_VOL:
-                pair = await self._start_pair(build, ACTIVE_ACTIVE, DISTANT)
+                pair = await self._start_pair(build, DISTANT)
                 return {Volume.DISTANT_P_VOL: pair.berlin_url, Volume.DISTANT_S_VOL: pair.paris_url}
 
-    async def _start_pair(self, build: Build, mode: str, hardware: Hardware = LOOPBACK) -> SharedVolume:
-        """Start two sites with one replicated volume, and return it."""
-        sites = await self._stack.enter_async_context(MeasuredSites.run(replace(self._setup, build=build), hardware))
-        volume = await sites.add_volume("data", VOLUME_BYTES, mode)
+    async def _start_pair(self, build: Build, hardware: Hardware = LOOPBACK) -> SharedVolume:
+        """Start two sites with one active/active volume, and return it."""
+        sites = await self._start_sites(build, hardware)
+        volume = await sites.add_volume("data", VOLUME_BYTES)
+        await self._note_replicas(sites)
+        return volume
+
+    async def _start_cluster(self, build: Build) -> dict[Volume, str]:
+        """Start two sites with a quorum disk that the host owns, and return both URLs of its data volume."""
+        sites = await self._start_sites(build, LOOPBACK)
+        await sites.add_cluster(VOLUME_BYTES)
+        await self._note_replicas(sites)
+
+        shim = await sites.add_node(HOST, "berlin")
+        session = self._stack.enter_context(closing(await shim.connect(HOST)))
+        await sites.win(DemoDisk(session, QUORUM_LUN))
+
+        targets = {Volume.CLUSTER: shim, Volume.CLUSTER_WITHOUT_SHIM: sites.berlin}
+        return {volume: f"iscsi://127.0.0.1:{each.port}/{each.iqn}/{DATA_LUN}" for volume, each in targets.items()}
+
+    async def _start_sites(self, build: Build, hardware: Hardware) -> MeasuredSites:
+        return await self._stack.enter_async_context(MeasuredSites.run(replace(self._setup, build=build), hardware))
+
+    async def _note_replicas(self, sites: MeasuredSites) -> None:
         for site in sites.berlin, sites.paris:
             self._replica_files += (await site.list_files()).values()
-        return volume
 
 
 def create_sparse(image: Path) -> Path:

@@ -13,11 +13,12 @@ from pathlib import Path
 import pytest
 
 from scripts.benchmark import __main__ as command
-from scripts.benchmark import background, operations, scale
+from scripts.benchmark import background, scale
 from scripts.benchmark.background import Background, Impact
 from scripts.benchmark.builds import THIS_BUILD
 from scripts.benchmark.command_traces import BLOCK_BYTES, Command, Operation, build_fill
 from scripts.benchmark.figures import Figure
+from scripts.benchmark.initial_copy import initial_copy
 from scripts.benchmark.measured_sites import Setup
 from scripts.benchmark.programs import Programs, replicating_qemu
 from scripts.benchmark.report import PUBLISHED, Origin, Report
@@ -65,7 +66,7 @@ def test_rows_are_measured_in_a_directory_too_long_for_a_socket(tools: None, tmp
     directory = tmp_path / ("long" * 30)
     results = tmp_path / "results.json"
     directory.mkdir()
-    near = "unreplicated: write, FUA, depth 16"
+    near = "cluster: write, reserved"
     distant = "secondary, 2 ms link: write, depth 1, reserved"
     assert command.main([*SHORT, f"--directory={directory}", f"--json={results}", "--only", near, distant]) == 0
     rows = Report.load(results).rows
@@ -81,7 +82,7 @@ def test_other_build_runs_without_the_modules_of_this_checkout(tools: None, tmp_
     array.write_text(f'#!/bin/sh\necho "[$PYTHONPATH]" >{tmp_path}/path\nexec {sys.executable} -m target "$@"\n')
     array.chmod(0o755)
     options = f"--directory={tmp_path}", f"--json={results}", f"--against={tmp_path}"
-    bench = sys.executable, "-m", "scripts.benchmark", *SHORT, *options, "--only", "unreplicated: write, FUA"
+    bench = sys.executable, "-m", "scripts.benchmark", *SHORT, *options, "--only", "unreplicated: write + flush"
     subprocess.run(["env", f"PYTHONPATH={ROOT}", *bench], check=True, timeout=300)
     (result,) = Report.load(results).rows.values()
     assert result.other_build_iops is not None and result.qemu_iops is None
@@ -246,8 +247,8 @@ async def test_relay_delivers_a_long_stream_unchanged(programs: Programs) -> Non
 
 
 async def test_resync_sends_little_more_than_the_overwritten_regions(programs: Programs, tmp_path: Path) -> None:
-    figures = await operations.copies(Setup(THIS_BUILD, tmp_path, programs, size=1, seconds=1), 32 * MIB)
-    assert 0.5 < float(figures["bytes sent by that resync per byte written"]) <= 1.2  # a region may be hit twice
+    figures = await initial_copy(Setup(THIS_BUILD, tmp_path, programs, size=1 / 32, seconds=1))
+    assert 0.5 < figures["bytes sent by that resync per byte written"].value <= 1.2  # a region may be hit twice
 
 
 async def test_recording_of_a_replay_equals_the_trace(programs: Programs, url: str) -> None:
@@ -281,10 +282,10 @@ def test_workloads_have_a_slow_link_and_slow_disks_and_win_the_quorum_disk(tools
     results = tmp_path / "results.json"
     directory.mkdir()
     options = f"--directory={directory}", f"--json={results}", "--size=0.02"
-    row = "pgbench, 8 clients: 2 ms link, slow disks"
+    row = "pgbench, 1 client: 2 ms link, slow disks"
     assert command.main([*SHORT, *options, "--workloads", row, "quorum", "reads", "installation"]) == 0
     measured = Report.load(results).workloads
-    assert list(measured.commits) == [row] and len(measured.figures["quorum"]) == 8
+    assert list(measured.commits) == [row] and len(measured.figures["quorum"]) == 4
     assert measured.figures["installation"]["orderly stop: tiebreaks"].value == 0
     assert measured.figures["installation"]["site loss: tiebreaks"].value > 0
     assert measured.commits[row].milliseconds > 4 and measured.commits[row].tgt.milliseconds > 2

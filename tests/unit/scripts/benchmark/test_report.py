@@ -1,7 +1,5 @@
 """The benchmark's rows and the tables and the chart that the documentation shows."""
 
-import re
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,44 +9,44 @@ from scripts.benchmark.background import Background, Impact
 from scripts.benchmark.chart import Contender
 from scripts.benchmark.figures import Figure
 from scripts.benchmark.programs import Trace
-from scripts.benchmark.report import BAR_CHART, PAGE_PARTS, PUBLISHED, TIMELINE_CHART, Origin, Report
-from scripts.benchmark.rows import GIB, MAIN_ROWS, MIB, OTHER_ROWS, Load, Row, Run, Volume
+from scripts.benchmark.report import BAR_CHART, PUBLISHED, TIMELINE_CHART, Origin, Report
+from scripts.benchmark.rows import GIB, MIB, ROWS, Load, Row, Run, Volume
 from scripts.benchmark.servers import Result
 from tests.support.pages import ROOT
 
 
 def test_rows_have_distinct_names() -> None:
-    names = [str(row.run) for row in MAIN_ROWS + OTHER_ROWS]
+    names = [str(row.run) for row in ROWS]
     assert len(set(names)) == len(names)
 
 
-def test_table_marks_a_faster_tgt() -> None:
+def test_table_marks_a_faster_reference() -> None:
     loads = Load(), Load(write_percent=100, span=32 * GIB, is_flushed=True, is_reserved=True)
     rows = [Row(Run(Volume.P_VOL, load), Run(Volume.TGT, load)) for load in loads]
-    results = Result(12345, 80, 1234, 12345, 1.0), Result(900, 80, 1234, 1000, 0.9)
+    results = Result(12345, 80, 1234, 12345, 1.0), Result(900, 80, 1234, 1000, 0.9, qemu_iops=1200, qemu_ratio=0.75)
     report = Report(Origin(), {str(row.run): result for row, result in zip(rows, results, strict=True)})
-    assert report.table(rows).splitlines()[2:] == [
-        "| primary | read | 12,300 | 80 | 1,230 | 12,300 | 1.00 |",
-        "| primary | write + flush, over 32 GiB, reserved | 900 | 80 | 1,230 | 1,000 | **0.90** |",
+    assert report.load_table(rows).splitlines()[2:] == [
+        "| primary | read | 12,300 | 1,230 | 1.00 |  |",
+        "| primary | write + flush, over 32 GiB | 900 | 1,230 | **0.90** | **0.75** |",
     ]
 
 
-def test_figures_of_qemu_and_scale_are_shown_only_if_measured(tmp_path: Path) -> None:
-    report = Report(Origin(), {str(row.run): Result(3000, 1, 1, 6000, 0.5) for row in MAIN_ROWS})
-    assert "|" not in report.qemu_table() + report.scale_table()
+def test_chart_shows_qemu_only_if_it_was_measured(tmp_path: Path) -> None:
+    report = Report(Origin(), {str(row.run): Result(3000, 1, 1, 6000, 0.5) for row in ROWS})
     assert "QEMU" not in chart.describe(report.chart_groups())
 
-    report.rows["primary: write, reserved"] = Result(3000, 1, 1, 6000, 0.5, qemu_iops=4000, qemu_ratio=0.75)
-    report.scale = {"verify": Figure(84_600, "s", "extrapolated from 15 s"), "threads": Figure(3024)}
+    report.rows["cluster: write, reserved"] = Result(3000, 1, 1, 6000, 0.5, qemu_iops=4000, qemu_ratio=0.75)
     report.save(tmp_path / "results.json")
-    report = Report.load(tmp_path / "results.json")
-    assert report.qemu_table().splitlines()[2:] == ["| write, reserved | 3,000 | 4,000 | **0.75** |"]
-    assert report.scale_table().splitlines()[2:] == [
-        "| verify | 23.5 h (extrapolated from 15 s) |",
-        "| threads | 3,024 |",
+    alternative = chart.describe(Report.load(tmp_path / "results.json").chart_groups()).splitlines()
+    assert "Cluster write: pairvol 3,000; QEMU, replicated 4,000; tgt, unreplicated 6,000." in alternative
+
+
+def test_one_slow_round_does_not_change_a_figure() -> None:
+    rounds = [
+        Background({"resync": Impact(iops, 2000)}, {"latency": Figure(latency, "ms")})
+        for iops, latency in ((1100, 9), (100, 2), (1000, 1))
     ]
-    alternative = chart.describe(report.chart_groups()).splitlines()
-    assert "Replicated write: pairvol 3,000; QEMU, replicated 4,000; tgt, unreplicated 6,000." in alternative
+    assert Background.select_medians(rounds) == Background({"resync": Impact(1000, 2000)}, {"latency": Figure(2, "ms")})
 
 
 def test_charts_are_drawn_from_the_published_results() -> None:
@@ -74,24 +72,6 @@ def test_impact_table_has_a_duration_and_a_speed_only_if_they_are_known() -> Non
         "| crash | 200 | 2,000 | 0.10 | 4.0 |  |",
         "| move | 500 | 2,000 | 0.25 | 4.0 | 128 |",
     ]
-
-
-def test_each_table_names_the_commit_of_its_own_run() -> None:
-    report = replace(Report.load(PUBLISHED), origin=Origin("older"), background_origin=Origin("newer"))
-    report.workloads_origin = Origin("newest")
-    commits = {name: re.findall(r"Measured at commit (\w+)", part(report)) for name, part in PAGE_PARTS.items()}
-    newer = [name for name, found in commits.items() if found == ["newer"]]
-    assert newer == ["bench-timeline", "bench-background-work", "bench-background-costs"]
-    newest = [name for name, found in commits.items() if found == ["newest"]]
-    assert newest == [
-        "bench-postgresql",
-        "bench-commits",
-        "bench-snapshots",
-        "bench-quorum-disk",
-        "bench-read-modes",
-        "bench-installation",
-    ]
-    assert [name for name, found in commits.items() if not found] == ["bench-environment"]
 
 
 def test_trace_counts_the_time_without_completions() -> None:
