@@ -101,6 +101,8 @@ def _decode_capacity(data: bytes) -> bytes:
 
 def _decode_vpd(data: bytes) -> Mapping[int, bytes]:
     bodies = _index([(page[1], page[4:]) for page in split_vpd_pages(data)])
+    if len(bodies) > 1 and bodies.get(VpdPage.SUPPORTED_PAGES) == b"":  # an empty list would hide the other pages
+        raise ValueError("it has 4 zero bytes outside its pages, such as padding or an offset")
     list(split_ports(bodies.get(VpdPage.SCSI_PORTS, b"")))
     return MappingProxyType(bodies)
 

@@ -268,6 +268,8 @@ def test_missing_features_are_named_in_a_warning(iscsi_array_factory: ArrayFacto
         ("inquiry = '00'", "", "inquiry: it has 1 bytes instead of 36; give the complete reply"),
         (f"inquiry = '000006125b{bytes(43).hex()}'", "", "inquiry: it has 48 bytes instead of 96"),
         (f"inquiry = '000006121f{bytes(32).hex()}'", "", "inquiry: it has 37 bytes instead of 36"),
+        ("vpd = '00 80 00 01 31 00 00 00 00'", "", "vpd: it has 4 zero bytes outside its pages"),
+        ("vpd = '00000000 00 80 00 01 31'", "", "vpd: it has 4 zero bytes outside its pages"),
         ("vpd = '# nothing'", "", "vpd has no hexadecimal dump"),
         ("vpd = '00 b0 00 3c 01'", "", "vpd: the page that starts with 00 b0 00 3c has 5 of its 64 bytes"),
         (f"mode = '0812{bytes(18).hex()}'", "", "mode: it has 20 bytes, but no mode header"),
