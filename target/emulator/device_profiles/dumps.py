@@ -5,7 +5,6 @@ its bytes, so a row whose spacing has changed is rejected.
 """
 
 import re
-from itertools import pairwise
 
 from storage_model.errors import UserError
 
@@ -94,9 +93,9 @@ def _read_digits(lines: dict[int, str], where: str) -> bytes:
         except ValueError:
             raise _reject(where, number, line, "is not hexadecimal") from None
 
-    for (number, line), (_, next_line) in pairwise(lines.items()):
-        if _have_offsets(line, next_line):
-            raise _reject(where, number, line, "seems to start with an offset")
+    first, *later = lines
+    if later and _have_offsets(lines[first], lines[later[0]]):
+        raise _reject(where, first, lines[first], "seems to start with an offset")
     return bytes(data)
 
 

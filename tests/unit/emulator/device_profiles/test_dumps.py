@@ -30,6 +30,12 @@ def test_dump_gives_the_original_bytes(text: str) -> None:
     assert read_dump(text, "dump") == INQUIRY
 
 
+def test_later_lines_of_a_captured_profile_are_not_taken_for_rows_with_offsets() -> None:
+    """The last line of a mode page of 25 bytes can look like a row at offset 0, and the caching page starts with 08."""
+    text = f"00 33 00 10 00 00 00 00\n01 17{14 * ' 00'}\n00{8 * ' 00'}\n08 12{14 * ' 00'}\n00 00 00 00"
+    assert read_dump(text, "dump") == bytes.fromhex(text)
+
+
 @pytest.mark.parametrize("offset", ["{:02x}", "{:04d}", "{:06x}", "{:08o}"])
 @pytest.mark.parametrize("row_bytes", [8, 16, 32])
 @pytest.mark.parametrize("group_bytes", [1, 4])
