@@ -157,11 +157,14 @@ async def test_refusals_change_nothing_and_a_named_file_survives_a_restart(tmp_p
         await a.control(0, PairOut.SPLIT)
         await write(a, 0, 7, RECORD)
         file.write_bytes(b"x" * (4 << 20))
+        image = tmp_path / "new.qcow2"
+        image.write_bytes(b"QFI\xfb".ljust(4 << 20, b"\0"))
         for at, site, options, message in (
             (b, a, {}, "only current replica"),
             (a, b, {"file": str(file)}, "works only on the machine of array 30096"),
             (b, b, {"file": str(file)}, f"the data in {file} is overwritten"),
             (b, b, {"file": str(a.state / "data.vol"), "force": True}, "in use"),
+            (b, b, {"file": str(image), "force": True}, "it is a qcow2 image"),
         ):
             with pytest.raises(UserError, match=message):
                 await replace(at, site, **options)
