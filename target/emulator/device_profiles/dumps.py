@@ -10,7 +10,10 @@ from storage_model.errors import UserError
 
 _MAX_BYTES = 1 << 20
 _MAX_QUOTED_CHARACTERS = 40
-_FIX = "paste only the output of sg3_utils with -H or -HHH, of hexdump -C or of xxd, and keep its spaces"
+_FIX = (
+    "paste only the output of sg3_utils with -H or -HHH, of hexdump -C or of xxd; keep its spaces, and delete shell"
+    " prompts and e-mail quoting"
+)
 
 _BYTE = "[0-9a-f]{2}"
 _HALF_ROW = rf"{_BYTE}( {_BYTE}){{0,7}}"
