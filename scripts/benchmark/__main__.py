@@ -39,7 +39,7 @@ _HEADER = (
 )
 _CODE_PATHS = "*.py", "*.c", "*.h"
 _DESCRIPTION = """\
-Measure pairvol under the loads of a cluster (about 5 minutes). The reference is tgt with one unreplicated file or, over
+Measure pairvol under the loads of a cluster (about 6 minutes). The reference is tgt with one unreplicated file or, over
 the 2 ms link, the physical limit of one command per round trip and queue slot. Some replicated loads also run on a
 replicating QEMU. The figures are medians of the rounds.
 """
@@ -57,7 +57,7 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     extent = parser.add_mutually_exclusive_group()
-    extent.add_argument("--all", action="store_true", help="also run --background and --workloads (15 minutes)")
+    extent.add_argument("--all", action="store_true", help="also run --background and --workloads (17 minutes)")
     extent.add_argument("--check", action="store_true", help="test wide regression limits, for CI (1 minute)")
     extent.add_argument("--only", nargs="+", metavar="TEXT", help="run the rows whose names contain any of these texts")
     extent.add_argument(
