@@ -39,7 +39,7 @@ class LinkProbe:
         """A message for the operator if the latest probe failed; otherwise empty."""
         return self._error and (
             f"replication link: connected, but it could not reconnect after an interruption: {self._error}; check the"
-            " firewall and where the peer's name leads, or make hand-written [remote_copy] settings match"
+            " firewall and the sites' DNS names, or make hand-written [remote_copy] settings match"
         )
 
     def request(self) -> None:
