@@ -197,7 +197,7 @@ async def test_sigterm_stops_the_servers_and_removes_the_volumes(tools: None, tm
         ("--directory=/none", "not a writable"),
         ("--size=2", "at most 1"),
         ("--against=/none", "no pairvol there"),
-        ("--publish --background move", "needs complete tables"),
+        ("--publish --background copies", "needs complete tables"),
         ("--publish --workloads quorum", "needs complete tables"),
     ],
 )
