@@ -275,3 +275,16 @@ def test_later_check_ignores_open_disks_but_notices_a_standby_that_has_won(chang
     result = run_sh(replace_steps(make_host(BERLIN), f"{idle}; {steps}"))
     assert result.returncode == status
     assert ("second, but the volumes are in use" in result.stderr) == bool(status)
+
+
+@pytest.mark.parametrize(("open_seconds", "status"), [(65, 0), (3600, 1)])
+def test_disk_that_udev_keeps_open_until_a_command_times_out_is_not_in_use(open_seconds: int, status: int) -> None:
+    """After a move of the service, the new owner's PREEMPT AND ABORT can abort a read by udev at the former owner."""
+    fakes = (
+        "step=test; now=0; iscsiadm() { false; }; list_sessions() { echo 1; }; list_names() { echo sda; }; "
+        "udevadm() { now=$((now + ${2#--timeout=})); }; "
+        f"is_in_use() {{ [ $now -lt {open_seconds} ]; }}"
+    )
+    result = run_sh(replace_steps(make_host(BERLIN), f"{fakes}; require_no_service reason"))
+    assert result.returncode == status, result.stderr
+    assert ("the volumes are in use" in result.stderr) == bool(status)
