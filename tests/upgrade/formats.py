@@ -44,28 +44,7 @@ NUMBERS = {
     "api": API_VERSION,
 }
 
-DELIBERATE_BREAKS = {
-    # On joined sites, volume add no longer defaults to a local volume. No array sends this request to its peer.
-    'api /v1/volume/add.request.mode: enum = "local"': "api /v1/volume/add.request.mode: enum | null = null",
-    'link VolumeAddRequest.mode: Mode = "local"': "link VolumeAddRequest.mode: Mode | none = null",
-    # volume add no longer imports images. No array stores these fields, and it refuses a request that has one.
-    "api /v1/volume/add.request.image: null | string = null": None,
-    'api /v1/volume/add.result.image: string = ""': None,
-    "api /v1/volume/add.result.image_warnings: array = []": None,
-    "api /v1/volume/add.result.image_warnings[]: string": None,
-    'api /v1/volume/set.result.image: string = ""': None,
-    "api /v1/volume/set.result.image_warnings: array = []": None,
-    "api /v1/volume/set.result.image_warnings[]: string": None,
-    'api /v1/backup/promote.result.added[].image: string = ""': None,
-    "api /v1/backup/promote.result.added[].image_warnings: array = []": None,
-    "api /v1/backup/promote.result.added[].image_warnings[]: string": None,
-    'api /v1/backup/restore.result.added[].image: string = ""': None,
-    "api /v1/backup/restore.result.added[].image_warnings: array = []": None,
-    "api /v1/backup/restore.result.added[].image_warnings[]: string": None,
-    "link VolumeAddRequest.image: none | str = null": None,
-    'link VolumeResult.image: str = ""': None,
-    "link VolumeResult.image_warnings: vartuple(str) = []": None,
-}
+DELIBERATE_BREAKS: dict[str, str | None] = {}
 """The facts of the previous release that were replaced, or removed (None), without a new number.
 
 The changelog must announce each.

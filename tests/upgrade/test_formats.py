@@ -30,9 +30,7 @@ STEPS = {
     "vault": "raise FORMAT_VERSION in target/backup/model/records.py, and keep reading the previous files",
     "api": "raise API_VERSION in target/api/protocol.py, and keep serving the previous paths",
 }
-HANDLED_CHANGES: dict[str, str] = {
-    "link _STATUS": "is_writing_through takes a reserved byte, which the previous release sends as 0 and ignores",
-}
+HANDLED_CHANGES: dict[str, str] = {}
 """The declarations that no longer accept all data of the previous release, and the reason why that is safe."""
 
 
