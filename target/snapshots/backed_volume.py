@@ -26,6 +26,7 @@ from storage_model.volume import (
     MediumFailure,
     NotReady,
     ScannableVolume,
+    SlowStore,
     VectoredVolume,
     Volume,
     Writes,
@@ -154,6 +155,10 @@ class BackedVolume(CopyOnWrite):
     @property
     def has_lost_writes(self) -> bool:
         return self._cached is not None and self._cached.has_lost_writes
+
+    @property
+    def is_unmap_proportional(self) -> bool:
+        return isinstance(self.store, SlowStore) and self.store.is_unmap_proportional
 
     def clear_lost_writes(self) -> bool:
         return self._cached is not None and self._cached.clear_lost_writes()

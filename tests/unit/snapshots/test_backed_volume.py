@@ -13,8 +13,10 @@ from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.volume import DirectVolume, MediumFailure, SpaceExhausted
 from target.snapshots.backed_volume import BackedVolume
+from target.snapshots.chain import SnapshotChain
 from target.snapshots.copy_on_write import measure_map
 from target.snapshots.side_file import SideFileDamaged
+from target.snapshots.snapshot_volume import SnapshotVolume
 from target.volumes.memory_volume import MemoryVolume
 from tests.support.fake_disk import FakeDisk
 from tests.support.snapshot_storage import FakeSideFiles, Power
@@ -154,6 +156,15 @@ async def test_only_regions_of_the_store_use_the_fast_path() -> None:
     for offset, is_fast in ((512, True), (REGION_BYTES - 512, False), (POINT_BYTES, True), (POINT_BYTES - 512, False)):
         assert (volume.read_now(offset, 1024) is not None) is is_fast
         assert volume.write_now([(offset, bytes(1024))]) is is_fast
+
+
+@pytest.mark.parametrize("is_slow", [False, True])
+async def test_unmap_is_slow_if_that_of_the_store_is(is_slow) -> None:
+    bench = Bench()
+    bench.store.is_unmap_proportional = is_slow
+    backed = await bench.create()
+    volume = SnapshotVolume(backed, SnapshotChain("v", backed, bench.space))
+    assert volume.is_unmap_slow(is_first_piece=False) is is_slow
 
 
 async def test_holes_of_the_point_are_reported_as_unmapped() -> None:
