@@ -15,6 +15,8 @@ from typing import Any, NoReturn, cast
 import initiator_shim.portal
 import target.array.peer
 import target.array.reload
+import target.array.report
+import target.health.monitor
 import target.iscsi.transport
 from storage_model.errors import UserError
 from storage_model.options.address import Address
@@ -61,6 +63,8 @@ SERIALS = {"array-a": "30095", "array-b": "30096"}
 LUNS = {"quorum0": 0, "data0": 1, "log0": 2, "bulk0": 3}
 REGIONS = {"quorum0": 2, "data0": 5, "log0": 3, "bulk0": 64}
 _FIRST_LDEV = {"array-a": 10, "array-b": 20}
+_VERSION = "0.0.0"
+"""The version of a simulated array. The real one names the commit, so its length would change that of reports."""
 _RESTART_SECONDS = 1.0
 _STOP_TIMEOUT_SECONDS = 10.0
 _RELOAD_POLL_SECONDS = 0.05
@@ -129,6 +133,8 @@ def substituted(random: Random) -> Iterator[None]:
         (secrets, "token_bytes", random.randbytes),
         (eager, "run", partial(_run_in_process, eager.run)),
     ]
+    version_senders = target.array.peer, target.array.report, target.health.monitor
+    parts += [(module, "VERSION", _VERSION) for module in version_senders]
     # Sets of these objects would be ordered by address, which differs between runs.
     parts += [(kind, "__hash__", lambda self: 0) for kind in (BlockRange, PortalConnection, WatchedIo)]
     parts += [limit for together in _LIMITS if random.random() < 0.5 for limit in together]

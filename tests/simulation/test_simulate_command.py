@@ -28,6 +28,14 @@ def test_campaign_prints_first_seed_and_statistics() -> None:
 
 
 @pytest.mark.slow
+def test_digests_option_prints_the_digest_that_each_seed_has_alone() -> None:
+    run = simulate("--seeds", "2", "--seed", "110", "--jobs", "1", "--digests")
+    assert (run.returncode, run.stderr) == (0, "")
+    alone = [f"seed {seed}: {simulate('--seed', str(seed)).stdout.splitlines()[-1]}" for seed in (110, 111)]
+    assert run.stdout.splitlines()[1:3] == alone
+
+
+@pytest.mark.slow
 def test_time_limit_cuts_campaign_short() -> None:
     run = simulate("--seeds", "400", "--seed", "114", "--minutes", "0.0001", "--jobs", "1")
     assert (run.returncode, run.stderr) == (0, "")
