@@ -1,5 +1,5 @@
 """Tests. A package, so that no other distribution's ``tests`` takes its place."""
 
-from scripts.harness.environment import remove_python_variables
+from tests.support.environment import remove_python_variables
 
 remove_python_variables()  # here, so that it applies to pytest and to every `python -m tests.…`

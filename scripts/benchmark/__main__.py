@@ -25,9 +25,9 @@ from scripts.benchmark.programs import Programs, output_of
 from scripts.benchmark.report import PUBLISHED, Origin, Report, is_missed
 from scripts.benchmark.rows import CHECK_ROWS, ROWS, Row, Volume
 from scripts.benchmark.servers import Result, Servers
-from scripts.harness.witness import installed_etcd
 from storage_model.errors import PairvolError, UserError
 from target.testing.harness.processes import ROOT, ProcessFailed
+from tests.support.witness_process import installed_etcd
 
 _T = TypeVar("_T")
 

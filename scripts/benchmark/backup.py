@@ -21,7 +21,6 @@ from tempfile import TemporaryDirectory
 
 from scripts.benchmark.programs import INITIATOR, Programs, output_of, seconds_of
 from scripts.benchmark.rows import GIB, MIB, Load
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.options.sizes import format_bytes, parse_size
 from storage_model.options.token import VaultToken
 from storage_model.pair.dirty_bitmap import REGION_BYTES
@@ -33,6 +32,7 @@ from target.backup.vault.packs import MAX_CACHED_NODES
 from target.backup.vault.setup import init_vault
 from target.management.setup.options import VAULT_PORT
 from target.testing.harness.processes import running
+from tests.support.managed_sites import ManagedSite
 
 _HOST = f"{INITIATOR}-0"  # the first session of the load generator
 _NEAR = "192.0.2.1"

@@ -18,7 +18,6 @@ from scripts.benchmark.figures import Figure, Figures
 from scripts.benchmark.measured_sites import ACTIVE_ACTIVE, DATA_LUN, HOST, TIMEOUT_SECONDS, MeasuredSites, Setup
 from scripts.benchmark.programs import seconds_of
 from scripts.benchmark.rows import MIB
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.standards.scsi_pages import VpdPage
 from storage_model.standards.scsi_task import ScsiStatus
 from target.api.health_report import Level
@@ -28,6 +27,7 @@ from target.demo.disk import DemoDisk
 from target.testing.harness.arrays import Program
 from target.testing.harness.processes import ProcessFailed, free_port
 from target.testing.harness.waiting import wait_until
+from tests.support.managed_sites import ManagedSite
 
 _VOLUMES = 500
 _VOLUMES_WITH_SNAPSHOTS = 100

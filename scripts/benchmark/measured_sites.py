@@ -15,8 +15,6 @@ from initiator_shim.pair_client import report_pair_status
 from scripts.benchmark.builds import Build
 from scripts.benchmark.programs import INITIATOR, Programs, output_of
 from scripts.benchmark.rows import MIB
-from scripts.harness.managed_sites import ManagedSite, ManagedSites
-from scripts.harness.witness import EtcdProcess
 from storage_model.options.token import VaultToken
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import HostService, PairStatus
@@ -25,6 +23,8 @@ from target.demo.disk import DemoDisk, format_outcome
 from target.testing.harness.arrays import Shim
 from target.testing.harness.processes import ProcessFailed, free_port, running
 from target.testing.harness.waiting import wait_until
+from tests.support.managed_sites import ManagedSite, ManagedSites
+from tests.support.witness_process import EtcdProcess
 
 HOST = f"{INITIATOR}-0"  # the first session of the load generator
 TIMEOUT_SECONDS = 300.0

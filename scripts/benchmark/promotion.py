@@ -14,9 +14,9 @@ from statistics import median
 from tempfile import TemporaryDirectory
 
 from scripts.benchmark.programs import INITIATOR, Programs, output_of
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.options.sizes import format_bytes, parse_size
 from target.testing.harness.processes import running
+from tests.support.managed_sites import ManagedSite
 
 _HOST = f"{INITIATOR}-0"  # the first session of the load generator
 _ROUNDS = 5

@@ -33,8 +33,6 @@ from scripts.benchmark.measured_sites import (
 )
 from scripts.benchmark.programs import output_of, seconds_of
 from scripts.benchmark.rows import GIB, MIB, TIB, Load, format_size
-from scripts.harness.configuration import PairSpec, section
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
@@ -42,6 +40,8 @@ from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, VerifyState
 from target.testing.harness.processes import ChildProcess, ProcessFailed, run_to_end
 from target.testing.harness.waiting import WaitTimeout, wait_until
+from tests.support.config_sections import PairSpec, section
+from tests.support.managed_sites import ManagedSite
 
 MIN_SIZE = 0.002
 """The smallest size at which every experiment has something to measure."""

@@ -9,6 +9,6 @@
     __main__.py       the command line
 """
 
-from scripts.harness.environment import remove_python_variables
+from tests.support.environment import remove_python_variables
 
 remove_python_variables()

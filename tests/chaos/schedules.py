@@ -9,11 +9,11 @@ from itertools import count
 from pathlib import Path
 from random import Random
 
-from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from target.testing.harness.processes import running
 from tests.chaos import runner
 from tests.chaos.journal import Journal
-from tests.matrix.hosts import GOOD, REGIONS, VOLUME_BYTES, Host
+from tests.support.hosts import GOOD, REGIONS, VOLUME_BYTES, Host
+from tests.support.managed_sites import ManagedSite, ManagedSites
 
 SUMMARY = "many volumes with snapshots and backups each minute, and no fault"
 DESCRIPTION = (

@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.errors import UserError
 from storage_model.options.token import VaultToken
 from storage_model.pair.dirty_bitmap import REGION_BYTES
@@ -27,6 +26,7 @@ from target.testing.harness.waiting import wait_until
 from tests.support.backups import SECONDS, SIZE_BYTES, SitesWithVault, find_volume, running_installation, using
 from tests.support.cdbs import write_cdb
 from tests.support.fake_disk import FakeDisk
+from tests.support.managed_sites import ManagedSite
 from tests.support.vault_bench import as_image
 
 KILLS = int(os.environ.get("BACKUP_KILLS", "2"))

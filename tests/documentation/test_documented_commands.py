@@ -23,9 +23,9 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.managed_sites import ManagedSites
 from target.testing.harness.processes import ChildProcess, end_all, free_port
 from target.testing.harness.waiting import wait_until
+from tests.support.managed_sites import ManagedSites
 from tests.support.pages import ROOT, Block, Page, is_printed, page, pages
 from tests.system.linux.guide_machines import PLACEHOLDERS, Command, list_commands
 

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.managed_sites import ManagedSites
 from storage_model.errors import UserError
 from tests.support.backups import SECONDS, find_volume
+from tests.support.managed_sites import ManagedSites
 from tests.system.linux.guide_machines import Command, list_commands
 
 MIB = 1 << 20

@@ -12,13 +12,13 @@ import json
 import re
 from collections.abc import AsyncIterator
 
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.errors import PairvolError
 from target.api.advice import Fix
 from target.api.health_report import Health, Kind
 from tests.drills.installation import Shop
 from tests.matrix.advice import has_option
 from tests.matrix.installation import Property
+from tests.support.managed_sites import ManagedSite
 
 _POLL_SECONDS = 1.0
 _DESTRUCTIVE_LOSSES = frozenset({"data", "snapshots"})

@@ -4,13 +4,13 @@ from functools import partial
 from itertools import product
 
 from initiator_shim.named_commands import build_command
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.standards.scsi_pages import VpdPage
 from target.api.health_report import Level
 from target.testing.harness.waiting import WaitTimeout, wait_until
 from tests.drills.installation import GROUP, Copy, Point, Shop
-from tests.matrix.hosts import GOOD, Contents, Host
 from tests.matrix.installation import Kind, Property, Violation, Volume
+from tests.support.hosts import GOOD, Contents, Host
+from tests.support.managed_sites import ManagedSite
 
 _SERVICE_SECONDS = 20.0
 _HEALING_SECONDS = 90.0

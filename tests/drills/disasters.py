@@ -7,7 +7,6 @@ from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
 
-from scripts.harness.managed_sites import ManagedSite
 from target.backup.vault import scrub
 from target.testing.harness.waiting import wait_until
 from tests.drills import procedures
@@ -34,9 +33,10 @@ from tests.drills.machines import SimulatedShop
 from tests.drills.stores import STORES, BlockDevice, LargeBlocks, Store
 from tests.matrix.advice import run_confirmed, take_over
 from tests.matrix.disks import fill_file_system, mount_small_disk
-from tests.matrix.hosts import GOOD, REGION_BYTES, VOLUME_BYTES, encode_region
 from tests.matrix.installation import INTERVAL_SECONDS, Kind, Property
 from tests.simulation.management.state_disk import FileImage, Image, read_image
+from tests.support.hosts import GOOD, REGION_BYTES, VOLUME_BYTES, encode_region
+from tests.support.managed_sites import ManagedSite
 
 ONE_SITE = (Kind.LOCAL,)
 TWO_SITES = (Kind.REPLICATED, Kind.ACTIVE_ACTIVE)

@@ -20,10 +20,10 @@ from tests.drills.disasters import FAILOVER_SECONDS, ONE_SITE, TWO_SITES, Disast
 from tests.drills.installation import COLD_REGION, GROUP, HOUR_SECONDS, Administrator, Outage, Point, Shop, Stop
 from tests.drills.stores import BlockDevice, Store
 from tests.matrix.disks import fill_file_system, mount_small_disk
-from tests.matrix.hosts import GOOD, REGION_BYTES, REGIONS, ZEROS
 from tests.matrix.installation import Kind, Property
 from tests.simulation.management.state_disk import Image, read_image
 from tests.support.cdbs import SYNCHRONIZE_CACHE
+from tests.support.hosts import GOOD, REGION_BYTES, REGIONS, ZEROS
 
 _ONE_SITE_AND_ACTIVE_ACTIVE = (Kind.LOCAL, Kind.ACTIVE_ACTIVE)
 _OTHER_ADDRESS = "127.0.0.22"

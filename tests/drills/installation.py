@@ -12,12 +12,12 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
-from scripts.harness.managed_sites import ManagedSite
 from target.testing.harness.waiting import WaitTimeout, wait_until
 from target.volumes.flush_predictor import MAX_WRITES_PER_COMMIT
 from tests.drills.stores import Store
-from tests.matrix.hosts import GOOD, VOLUME_BYTES, Contents, Host
 from tests.matrix.installation import INTERVAL_SECONDS, Kind, MatrixSetup, Volume
+from tests.support.hosts import GOOD, VOLUME_BYTES, Contents, Host
+from tests.support.managed_sites import ManagedSite
 
 GROUP = "shop"
 HOUR_SECONDS = 3600

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Self
 from unittest.mock import patch
 
-from scripts.harness.managed_sites import ManagedSite
 from target.management.setup import commands
 from target.management.setup.site_directory import SiteDirectory
 from target.testing.harness.arrays import NamedTarget
@@ -21,6 +20,7 @@ from tests.simulation.event_loop import PROCESS
 from tests.simulation.management.state_disk import Image, read_image
 from tests.simulation.management.world import MACHINES, Backup, Site, World
 from tests.simulation.witness import WITNESS
+from tests.support.managed_sites import ManagedSite
 
 
 class SimulatedMachine(ManagedSite):

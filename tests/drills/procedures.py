@@ -1,9 +1,9 @@
 """The procedures of the recovery page, for the disasters for which health alone cannot know the right step."""
 
-from scripts.harness.managed_sites import ManagedSite
 from tests.drills.installation import GROUP, Shop
 from tests.matrix.advice import run_confirmed
 from tests.matrix.installation import Property, Violation
+from tests.support.managed_sites import ManagedSite
 
 
 async def _must_recover(shop: Shop, site: ManagedSite, line: str) -> None:

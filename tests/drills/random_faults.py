@@ -22,7 +22,6 @@ from unittest.mock import patch
 
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.options.token import VaultToken
 from target.backup.data_path import transport
 from target.backup.data_path.copier import Copier
@@ -34,7 +33,6 @@ from tests.drills.installation import BACKUP_SECONDS, GROUP, Administrator
 from tests.drills.machines import SimulatedShop
 from tests.drills.stores import Store
 from tests.matrix.advice import recover, run_confirmed, take_over
-from tests.matrix.hosts import GOOD, REGION_BYTES, Host
 from tests.matrix.installation import INTERVAL_SECONDS, Kind, Property, Violation
 from tests.simulation.event_loop import Process
 from tests.simulation.management.cell import CellFailed, Lab
@@ -42,6 +40,8 @@ from tests.simulation.management.world import MACHINES, START_SECONDS, VAULT, Ba
 from tests.support.cdbs import read_cdb, write_cdb
 from tests.support.fake_disk import FakeDisk
 from tests.support.hand_written_sites import BLOCK
+from tests.support.hosts import GOOD, REGION_BYTES, Host
+from tests.support.managed_sites import ManagedSite
 from tests.support.vault_bench import as_image
 
 _KINDS = Kind.ACTIVE_ACTIVE, Kind.REPLICATED

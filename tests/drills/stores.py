@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import ClassVar
 
 from tests.matrix.disks import attach_device, write_device
-from tests.matrix.hosts import VOLUME_BYTES
 from tests.matrix.installation import MatrixSetup
 from tests.simulation.management.state_disk import FileImage
+from tests.support.hosts import VOLUME_BYTES
 from tests.system.ceph.small_ceph import SmallCeph
 
 

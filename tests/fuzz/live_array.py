@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Self
 
 from initiator_shim.initiator.transport import IscsiSession
-from scripts.harness.configuration import section
 from target.testing.harness.arrays import ArrayProgram, NamedTarget
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import WaitTimeout, wait_until
+from tests.support.config_sections import section
 
 END_SECONDS = 5.0
 PROTECTED_BYTES = 8 << 20

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.configuration import PairSpec
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import HandWrittenSites
 
 

@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from scripts.harness.managed_sites import ManagedSite
 from target.cli.table import load_commands
 from target.command_line.syntax import Syntax
 from target.testing.harness.processes import ProcessResult
 from tests.matrix.installation import MatrixSetup, Property, Violation
+from tests.support.managed_sites import ManagedSite
 
 _TAKEOVER_SUCCESSES = (0, 1, 2, 4)
 _CONFIRMATIONS = ("--accept", "--force", "--overwrite", "--incomplete", "--takeover")

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from scripts.harness.managed_sites import ManagedSite
 from target.management.execution.scheduled_job import TICK_SECONDS
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import WaitTimeout, wait_until
@@ -19,6 +18,7 @@ from tests.matrix.commands import INVOCATIONS, Invocation, Scope
 from tests.matrix.installation import PAIRED, Kind, MatrixSetup, Property, Violation, Volume
 from tests.matrix.states import STATES, MovedAway, State
 from tests.matrix.vault import begin_interval, check_backups_continue, check_copy, check_points, start_vault
+from tests.support.managed_sites import ManagedSite
 
 MAX_OUTAGE_SECONDS = 15.0
 """Time for which a volume may be unavailable. It allows for a failover on a busy machine."""

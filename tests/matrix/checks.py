@@ -4,9 +4,9 @@ from collections import defaultdict
 from itertools import chain
 from pathlib import Path
 
-from scripts.harness.managed_sites import ManagedSite
-from tests.matrix.hosts import VOLUME_BYTES, decode_regions
 from tests.matrix.installation import MatrixSetup, Property, Snapshot, Volume
+from tests.support.hosts import VOLUME_BYTES, decode_regions
+from tests.support.managed_sites import ManagedSite
 
 
 async def check_data(installation: MatrixSetup, volume: Volume, *, may_change_wwid: bool = False) -> None:

@@ -6,15 +6,15 @@ from dataclasses import KW_ONLY, dataclass, replace
 from enum import Enum, auto
 from functools import partial
 
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.protocol.pair_status import StatusFlag
 from target.cli.table import load_commands
 from target.testing.harness.processes import free_port
 from tests.matrix.advice import run_confirmed
-from tests.matrix.hosts import FOREIGN, REGIONS, VOLUME_BYTES, encode_region
 from tests.matrix.installation import ACTIVE_ACTIVE, MANAGED, PAIRED, Kind, MatrixSetup, Snapshot
 from tests.matrix.vault import expect_point, fetch_token
 from tests.support.backups import RARELY
+from tests.support.hosts import FOREIGN, REGIONS, VOLUME_BYTES, encode_region
+from tests.support.managed_sites import ManagedSite
 
 READ_ONLY_COMMANDS = {
     *("health", "status", "events", "pair wait", "volume list", "host list", "snapshot list", "site list", "job list"),

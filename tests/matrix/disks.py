@@ -4,8 +4,8 @@ import os
 import subprocess
 from pathlib import Path
 
-from tests.matrix.hosts import VOLUME_BYTES
 from tests.matrix.installation import MatrixSetup, run_tool
+from tests.support.hosts import VOLUME_BYTES
 
 SMALL_DISK_BYTES = 32 << 20
 

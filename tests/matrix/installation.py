@@ -17,15 +17,15 @@ from enum import IntEnum, StrEnum
 from pathlib import Path
 from typing import Any
 
-from scripts.harness.configuration import section
-from scripts.harness.managed_sites import ManagedSite, ManagedSites
-from scripts.harness.witness import WitnessProcess
 from target.emulator.faults.proxy import LinkProxy
 from target.testing.harness.processes import ProcessFailed, ProcessResult, run_to_end, running
 from target.testing.harness.waiting import wait_until
 from tests.matrix import instruments
 from tests.matrix.cli_threads import run_cli
-from tests.matrix.hosts import GOOD, REGIONS, VOLUME_BYTES, ZEROS, Contents, Host
+from tests.support.config_sections import section
+from tests.support.hosts import GOOD, REGIONS, VOLUME_BYTES, ZEROS, Contents, Host
+from tests.support.managed_sites import ManagedSite, ManagedSites
+from tests.support.witness_process import WitnessProcess
 
 COMMAND_DEADLINE_SECONDS = 60.0
 INTERVAL_SECONDS = 300

@@ -10,15 +10,15 @@ import signal
 from functools import partial
 from pathlib import Path
 
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.snapshot import TRANSFER_NAME, compute_reserve_bytes
 from target.emulator.faults.proxy import CutMode
 from target.testing.harness.processes import ChildProcess, ProcessResult
 from target.testing.harness.waiting import wait_until
 from tests.matrix.advice import run_confirmed, take_over
 from tests.matrix.disks import SMALL_DISK_BYTES, attach_device, fill_file_system, mount_small_disk, write_device
-from tests.matrix.hosts import FOREIGN, GOOD, REGION_BYTES, REGIONS, VOLUME_BYTES, Host, encode_region
 from tests.matrix.installation import ACTIVE_ACTIVE, MANAGED, PAIRED, Kind, MatrixSetup, Property, run_tool
+from tests.support.hosts import FOREIGN, GOOD, REGION_BYTES, REGIONS, VOLUME_BYTES, Host, encode_region
+from tests.support.managed_sites import ManagedSite
 
 _SLOW_COPY_RATE = "512KiB"
 """The rate at which a copy of the whole volume takes 8 s."""

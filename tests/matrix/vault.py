@@ -5,12 +5,12 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.options.address import Address
 from storage_model.options.token import VaultToken
 from target.testing.harness.waiting import wait_until
-from tests.matrix.hosts import GOOD
 from tests.matrix.installation import INTERVAL_SECONDS, MatrixSetup, Property, Snapshot, Volume
+from tests.support.hosts import GOOD
+from tests.support.managed_sites import ManagedSite
 
 
 async def start_vault(installation: MatrixSetup, volume: Volume) -> None:

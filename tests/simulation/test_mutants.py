@@ -8,7 +8,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from scripts.harness.managed_sites import run_module
 from target.replication.control.votes import Votes
 from target.replication.replica.write_gate import WriteGate
 from target.testing.harness.processes import ROOT
@@ -22,6 +21,7 @@ from tests.simulation.run import Result
 from tests.simulation.vault.mutants import BACKUP_MUTANTS
 from tests.simulation.vault.world import run_backup_seed
 from tests.simulation.world import run_quorum_seed, run_seed
+from tests.support.managed_sites import run_module
 from tests.support.mutation import BrokenMutant
 
 MAX_RUNS = 200

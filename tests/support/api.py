@@ -1,10 +1,10 @@
 """Access to the TLS API of a site."""
 
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.options.address import split_address
 from target.api.client import ApiClient
 from target.api.protocol import JsonObject
 from target.testing.harness.processes import free_port
+from tests.support.managed_sites import ManagedSite
 from tests.support.management import TIMEOUT_SECONDS
 
 

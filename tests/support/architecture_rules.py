@@ -214,17 +214,16 @@ def packages_are_separate(source: SourceFile) -> Iterator[Violation]:
 
 
 def no_imports_of_tests(source: SourceFile) -> Iterator[Violation]:
-    """Check that scripts import no tests, and that no file imports a test module."""
+    """Check that scripts import only ``tests.support`` of the tests, and that no file imports a test module."""
     for imported in source.imports:
-        if source.package == "scripts" and imported.top == "tests":
-            problem = "scripts must not import tests"
+        is_shared = _is_within(imported.candidates[-1], "tests.support")
+        if source.package == "scripts" and imported.top == "tests" and not is_shared:
+            problem = "scripts must import only tests.support"
         elif imported.top == "tests" and re.search(r"\.(test_|conftest)", imported.candidates[-1]):
             problem = "a test module must not be imported"
         else:
             continue
-        yield source.violation(
-            imported.line, f"{problem} ({imported.module}). Move shared code to tests/support or scripts/harness."
-        )
+        yield source.violation(imported.line, f"{problem} ({imported.module}). Move shared code to tests/support.")
 
 
 _COMMAND_KIT = (

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
-from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from target.api.protocol import JsonObject
 from target.testing.harness.processes import running
 from target.testing.harness.waiting import wait_until
-from tests.matrix.installation import run_tool
 from tests.support.cdbs import read_cdb, write_cdb
+from tests.support.client_tools import run_tool
+from tests.support.managed_sites import ManagedSite, ManagedSites
 
 SIZE_BYTES = 4 << 20
 SECONDS = 60.0

@@ -1,7 +1,7 @@
 """Helper that runs ``pairvol`` against an array."""
 
-from scripts.harness.managed_sites import run_module
 from target.testing.harness.processes import ProcessResult
+from tests.support.managed_sites import run_module
 
 
 async def cli(port: int, *arguments: str) -> ProcessResult:

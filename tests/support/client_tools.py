@@ -5,6 +5,7 @@ import random
 import re
 import signal
 import sys
+from pathlib import Path
 
 from target.testing.harness import processes
 from target.testing.harness.processes import ROOT
@@ -41,10 +42,11 @@ async def run(*command: str, seconds: float = TOOL_SECONDS) -> tuple[int, str]:
     return await process.wait(), output.decode(errors="replace")
 
 
-async def run_tool(*command: str, status: int = 0, seconds: float = TOOL_SECONDS) -> str:
+async def run_tool(*command: str | Path, status: int = 0, seconds: float = TOOL_SECONDS) -> str:
     """Run ``command``, assert that it exits with ``status``, and return its combined stdout and stderr."""
-    ended_with, text = await run(*command, seconds=seconds)
-    assert ended_with == status, f"{' '.join(command)} ended with {ended_with}:\n{text}"
+    words = [str(word) for word in command]
+    ended_with, text = await run(*words, seconds=seconds)
+    assert ended_with == status, f"{' '.join(words)} ended with {ended_with}:\n{text}"
     return text
 
 

@@ -1,9 +1,9 @@
 """Queries for the tests of credentials and of outdated sites."""
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
-from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite
 from target.api.protocol import JsonObject
 from tests.support.cdbs import read_cdb
+from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite
 
 
 async def list_credentials(site: ManagedSite, kind: str) -> list[JsonObject]:

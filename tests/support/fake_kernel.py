@@ -15,12 +15,12 @@ from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.named_commands import build_command
 from initiator_shim.resource_agent.linux import LinuxDisk, MultipathMap
 from initiator_shim.resource_agent.ownership import DiskError, DiskReserved, NoSession
-from scripts.harness.managed_sites import run_module
 from storage_model.standards.scsi_pages import VpdPage
 from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.arrays import Program
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import READ_CAPACITY_10
+from tests.support.managed_sites import run_module
 from tests.support.quorum_sites import QUORUM_LUN, QuorumHost
 
 AGENT = "initiator_shim.resource_agent"

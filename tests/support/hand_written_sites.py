@@ -9,7 +9,6 @@ from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import report_pair_status, send_pair_control
-from scripts.harness.configuration import PairSpec, section
 from storage_model.nexus import ITNexus
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import FenceLevel, PairState
@@ -20,6 +19,7 @@ from target.testing.harness.arrays import ArrayProgram, NamedTarget
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import read_cdb, write_cdb
+from tests.support.config_sections import PairSpec, section
 from tests.support.management import manage, reattach
 
 BLOCK = 512

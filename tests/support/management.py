@@ -5,12 +5,12 @@ from pathlib import Path
 from typing import Any
 
 from initiator_shim.initiator.transport import IscsiSession
-from scripts.harness.managed_sites import run_module
 from storage_model.process.locations import ISCSI_SOCKET
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from target.api.client import ApiClient
 from target.api.protocol import JsonObject
 from target.testing.harness.processes import ProcessResult
+from tests.support.managed_sites import run_module
 
 TIMEOUT_SECONDS = 60.0
 

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from initiator_shim.initiator.transport import IscsiSession
-from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from tests.support.cdbs import RESERVE_6
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.shims import ShimUnderTest, shim
 

@@ -10,9 +10,9 @@ from pathlib import Path
 from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
-from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSites
 from storage_model.options.secret import Secret
 from target.testing.harness.arrays import Program, Shim
+from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSites
 
 QUORUM_LUN = 0
 

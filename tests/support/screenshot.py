@@ -16,7 +16,6 @@ from rich.text import Text
 
 from scripts.benchmark.programs import Programs
 from scripts.benchmark.rows import KIB, MIB, Load
-from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from storage_model.errors import PairvolError, UserError
 from storage_model.standards.scsi_task import ScsiStatus
 from target.api.protocol import JsonObject
@@ -24,6 +23,7 @@ from target.demo.disk import DemoDisk, format_outcome
 from target.testing.harness.arrays import Shim
 from target.testing.harness.processes import ROOT, free_port, running
 from tests.support.browser import open_browser
+from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from tests.support.terminal import run_on_terminal
 
 WIDTH_PIXELS = 1200

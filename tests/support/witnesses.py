@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.witness import EtcdProcess, WitnessProcess
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
 from target.replication.witness.store import StoreUnreachable, WitnessEndpoint
 from target.testing.harness.waiting import wait_until
+from tests.support.witness_process import EtcdProcess, WitnessProcess
 
 
 @pytest.fixture(name="witness", params=["built-in", pytest.param("etcd", marks=pytest.mark.system)])

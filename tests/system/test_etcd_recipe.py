@@ -14,7 +14,6 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.managed_sites import ManagedSites
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole
 from target.replication.witness.etcd import Etcd
@@ -22,6 +21,7 @@ from target.replication.witness.member import Credentials
 from target.replication.witness.store import StoreUnreachable, WitnessEndpoint
 from target.testing.harness.processes import ROOT, ChildProcess, run_to_end
 from target.testing.harness.waiting import wait_until
+from tests.support.managed_sites import ManagedSites
 from tests.support.pages import page
 
 DEADLINE = 60.0

@@ -26,7 +26,7 @@ from target.backup.vault import settings as vault_settings
 from target.management.setup import commands, witness_service
 from target.management.setup.witness_access import resolve_token
 from target.network import certificates
-from tests.matrix.hosts import GOOD, VOLUME_BYTES
+from tests.support.hosts import GOOD, VOLUME_BYTES
 from tests.upgrade.formats import NUMBERS, describe_formats, find_changes
 from tests.upgrade.frozen import (
     ACTIVE_ACTIVE,

@@ -16,8 +16,6 @@ from functools import partial
 from pathlib import Path
 
 from initiator_shim.initiator.chap import ChapCredentials
-from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites, run_module
-from scripts.harness.witness import WitnessProcess
 from storage_model.formats import Stored, decode_json
 from storage_model.options.secret import Secret
 from storage_model.pair.states import PairRole
@@ -25,7 +23,9 @@ from storage_model.process.version import PREVIOUS_RELEASE, RELEASE
 from target.api.health_report import Health, Kind, Level
 from target.testing.harness.processes import ProcessFailed, ProcessResult
 from target.testing.harness.waiting import wait_until
-from tests.matrix.hosts import GOOD, Host
+from tests.support.hosts import GOOD, Host
+from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites, run_module
+from tests.support.witness_process import WitnessProcess
 
 VERSIONS_DIRECTORY = Path(__file__).with_name("versions")
 ACTIVE_ACTIVE = 0

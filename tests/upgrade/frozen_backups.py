@@ -5,12 +5,12 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from target.backup.vault.setup import init_vault
 from target.testing.harness.waiting import wait_until
 from tests.support.backups import RARELY, using
 from tests.support.cdbs import write_cdb
+from tests.support.managed_sites import ManagedSite
 from tests.upgrade.frozen import WITNESS_PORT, FrozenVersion, installation_in, run_tar
 
 FIRST, SECOND = (b"".join(bytes([each]) * REGION_BYTES for each in fill) for fill in ((1, 2, 3, 0), (1, 4, 0, 5)))

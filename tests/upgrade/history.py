@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.managed_sites import TIMEOUT_SECONDS
 from target.testing.harness.processes import ROOT
+from tests.support.managed_sites import TIMEOUT_SECONDS
 from tests.upgrade.frozen import run_tar
 
 COMMITS = {

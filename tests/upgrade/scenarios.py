@@ -6,16 +6,16 @@ from pathlib import Path
 
 from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.transport import IscsiSession
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.pair.states import PairRole
 from storage_model.process.version import PREVIOUS_RELEASE, VERSION
 from storage_model.protocol.hello_frames import VERSIONS
 from target.api.health_report import Level
 from target.testing.harness.processes import ROOT
 from target.testing.harness.waiting import wait_until
-from tests.matrix.hosts import CONFLICT, GOOD, REGION_BYTES, VOLUME_BYTES, Host
 from tests.support.backups import read_all
 from tests.support.cdbs import SYNCHRONIZE_CACHE
+from tests.support.hosts import CONFLICT, GOOD, REGION_BYTES, VOLUME_BYTES, Host
+from tests.support.managed_sites import ManagedSite
 from tests.upgrade.frozen import (
     ACTIVE_ACTIVE,
     ACTIVE_PASSIVE,

@@ -18,7 +18,6 @@ from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.resource_agent import ownership
 from initiator_shim.resource_agent.ownership import DiskPath, DiskReserved
-from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from storage_model.options.token import ShimToken
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
@@ -29,6 +28,7 @@ from target.testing.harness.arrays import Shim
 from target.testing.harness.processes import ROOT, free_port, running
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import RESERVE_6
+from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 
 pytestmark = pytest.mark.slow
 

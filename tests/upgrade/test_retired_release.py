@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.managed_sites import ManagedSite, run_module
 from storage_model.process.version import PREVIOUS_RELEASE
 from target.api.health_report import Finding, Kind
 from target.state.metadata_store import METADATA_FILE
 from target.testing.harness.processes import ROOT
 from target.testing.harness.waiting import wait_until
+from tests.support.managed_sites import ManagedSite, run_module
 from tests.upgrade.frozen import (
     FrozenVersion,
     UpgradeSites,

@@ -12,9 +12,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
-from scripts.harness.configuration import section
-from scripts.harness.managed_sites import ManagedSite, ManagedSites
-from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter, PairState
 from storage_model.pair.timeouts import P_VOL_HEAD_START_SECONDS, STARTUP_GRACE_SECONDS
 from storage_model.protocol.pair_status import HostService, StatusFlag
@@ -23,6 +20,9 @@ from target.testing.harness.waiting import wait_until
 from tests.chaos.active_active import pausable_array
 from tests.chaos.active_active.history import Operation, around, first_impossible
 from tests.chaos.active_active.hosts import BLOCKS, Host
+from tests.support.config_sections import section
+from tests.support.managed_sites import ManagedSite, ManagedSites
+from tests.support.witness_process import WitnessProcess
 
 _VOLUME = "data0"
 HOSTS_PER_SITE = 5

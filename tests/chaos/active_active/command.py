@@ -8,8 +8,8 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
-from scripts.harness.witness import ETCD_MISSING, EtcdProcess, WitnessKind, WitnessProcess, installed_etcd
 from tests.chaos.active_active.campaign import Campaign
+from tests.support.witness_process import ETCD_MISSING, EtcdProcess, WitnessKind, WitnessProcess, installed_etcd
 
 SUMMARY = "an active/active pair, with a witness"
 DESCRIPTION = (

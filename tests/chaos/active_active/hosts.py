@@ -10,11 +10,11 @@ from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.named_commands import build_command
-from scripts.harness.managed_sites import HostAccount, ManagedSite
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.chaos.active_active.history import EMPTY, Kind, Operation
 from tests.support.cdbs import read_cdb, write_cdb
 from tests.support.hand_written_sites import BLOCK
+from tests.support.managed_sites import HostAccount, ManagedSite
 
 BLOCKS = 16
 """Number of test blocks. Each is one 4 KiB page, so that commands take the fast path and are forwarded in batches."""

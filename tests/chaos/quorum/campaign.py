@@ -15,7 +15,6 @@ from typing import TypeVar
 
 from initiator_shim.config import ShimConfig
 from initiator_shim.initiator.transport import DEFAULT_ISID
-from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.errors import PairvolError
 from storage_model.options.token import ShimToken
 from storage_model.pair.protection import Protection
@@ -28,6 +27,7 @@ from tests.chaos.journal import Journal
 from tests.chaos.quorum.history import ClusterHistory
 from tests.chaos.quorum.nodes import QUORUM_LUN, ChaosCluster, Node
 from tests.simulation.clients import Client
+from tests.support.managed_sites import ManagedSite, ManagedSites
 
 T = TypeVar("T")
 

@@ -9,7 +9,6 @@ import pytest
 
 from initiator_shim.control_session import ControlSession
 from initiator_shim.named_commands import build_command
-from scripts.harness.broker import start_broker
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.options.address import ISCSI_PORT, split_address
@@ -24,6 +23,7 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome, TaskResult
 from target.testing.harness.waiting import wait_until
 from target.volumes.file_volume import FileVolume
 from tests.support.array_reload import reload_array, started_array
+from tests.support.broker import start_broker
 from tests.support.cdbs import pr_out_cdb, write_cdb
 from tests.support.configuration import parse_config
 

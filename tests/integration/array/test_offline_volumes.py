@@ -6,13 +6,13 @@ import pytest
 
 from initiator_shim.named_commands import build_command
 from initiator_shim.pair_client import PairCommandFailed
-from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import HostService, StatusFlag
 from storage_model.standards.scsi_pages import VpdPage
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import TEST_UNIT_READY
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of
 from tests.support.pair_reload import reload
 

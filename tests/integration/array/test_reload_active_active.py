@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.configuration import PairSpec
-from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.testing.harness.waiting import wait_until
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload, write
+from tests.support.witness_process import WitnessProcess
 
 ACTIVE_ACTIVE = "active_active = true\n"
 

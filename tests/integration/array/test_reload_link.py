@@ -4,10 +4,10 @@ import re
 import socket
 from pathlib import Path
 
-from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from target.testing.harness.waiting import wait_until
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import BLOCK, SERIALS, HandWrittenSites
 from tests.support.link_certificates import Authority
 from tests.support.pair_reload import reload

@@ -8,13 +8,13 @@ import pytest
 
 from initiator_shim.named_commands import build_command
 from initiator_shim.pair_client import PairCommandFailed
-from scripts.harness.configuration import PairSpec
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import FenceLevel, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.standards.scsi_pages import VpdPage
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import READ_CAPACITY_10, TEST_UNIT_READY
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload, write
 

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from scripts.harness.configuration import PairSpec
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairState
@@ -22,6 +21,7 @@ from target.cli.check import check_start
 from target.volumes.volume_identity import generate_volume_id, read_volume_id, write_volume_id
 from tests.support.array_process import running_array
 from tests.support.array_reload import reload_array
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.loop_device import AttachLoop
 from tests.support.management import local_cli, manage

@@ -9,7 +9,6 @@ import pytest
 from initiator_shim.named_commands import build_command
 from storage_model.errors import UserError
 from target.testing.harness.waiting import wait_until
-from tests.matrix.installation import run_tool
 from tests.support.backups import (
     RARELY,
     SECONDS,
@@ -21,6 +20,7 @@ from tests.support.backups import (
     small_file_system,
     using,
 )
+from tests.support.client_tools import run_tool
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.errors import UserError
 from target.api.health_report import Health, Kind
 from target.management.execution.context import FIRST_CONNECTION_SECONDS
@@ -24,6 +23,7 @@ from tests.support.backups import (
     scribble,
 )
 from tests.support.health_waits import has_exactly, has_no_findings, wait_for_health
+from tests.support.managed_sites import ManagedSite
 
 pytestmark = pytest.mark.slow
 

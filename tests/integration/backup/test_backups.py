@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.named_commands import build_command
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.errors import UserError
 from storage_model.options.token import VaultToken
 from storage_model.pair.dirty_bitmap import REGION_BYTES
@@ -25,6 +24,7 @@ from tests.support.backups import (
     scribble,
     using,
 )
+from tests.support.managed_sites import ManagedSite
 
 
 @pytest.fixture

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.options.token import VaultToken
@@ -15,7 +14,6 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from target.api.health_report import Kind
 from target.emulator.faults.proxy import LinkProxy
 from target.testing.harness.waiting import wait_until
-from tests.matrix.installation import run_tool
 from tests.support.backups import (
     SECONDS,
     SIZE_BYTES,
@@ -26,7 +24,9 @@ from tests.support.backups import (
     scribble,
     small_file_system,
 )
+from tests.support.client_tools import run_tool
 from tests.support.health_waits import has_finding, wait_for_health
+from tests.support.managed_sites import ManagedSite
 
 pytestmark = pytest.mark.slow
 

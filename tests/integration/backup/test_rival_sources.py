@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from target.testing.harness.processes import running
 from target.testing.harness.waiting import wait_until
 from tests.support.backups import RARELY, SECONDS, SIZE_BYTES, SitesWithVault, read_all, running_installation, scribble
+from tests.support.managed_sites import ManagedSite, ManagedSites
 
 pytestmark = pytest.mark.slow
 

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from target.testing.harness.processes import running
-from tests.matrix.installation import run_tool
 from tests.support.backups import RARELY, flip_bit, read_all, scribble
+from tests.support.client_tools import run_tool
+from tests.support.managed_sites import ManagedSite
 
 pytestmark = pytest.mark.slow
 

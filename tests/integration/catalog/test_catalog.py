@@ -13,7 +13,6 @@ import pytest
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
-from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from storage_model.pair.states import PairRole
 from storage_model.standards.scsi_cdb import PrOutAction
@@ -26,6 +25,7 @@ from target.testing.harness.processes import ChildProcess
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import pr_out_cdb, write_cdb
 from tests.support.health_waits import has_finding, has_text, is_healthy, wait_for_health
+from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from tests.support.site_records import store_pending
 
 pytestmark = pytest.mark.slow

@@ -16,7 +16,6 @@ import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.process.version import VERSION
 from storage_model.standards.iscsi_pdu import ScsiCommandPdu, lun_to_bytes
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
@@ -35,6 +34,7 @@ from tests.support.array_command import (
 from tests.support.array_process import HOST, STOP_SECONDS, ArrayProcess, running_array
 from tests.support.cdbs import READ_CAPACITY_10, TEST_UNIT_READY, read_cdb, write_cdb
 from tests.support.configuration import parse_config
+from tests.support.managed_sites import ManagedSite
 from tests.support.raw_initiator import RawInitiator
 
 Refused = Callable[[Sequence[str], Sequence[str]], None]

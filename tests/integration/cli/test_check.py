@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.configuration import PairSpec
 from target.cli.main import main
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import HandWrittenSites
 
 

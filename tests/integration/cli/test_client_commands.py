@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.named_commands import build_command
-from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
@@ -24,6 +23,7 @@ from target.testing.harness.processes import ROOT, free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
 from tests.support.cli import cli
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import HandWrittenSites
 
 

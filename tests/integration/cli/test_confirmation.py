@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from target.testing.harness.waiting import wait_until
+from tests.support.managed_sites import ManagedSite, ManagedSites
 
 pytestmark = pytest.mark.slow
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.managed_sites import run_module
 from target.demo.options import SITE_NAMES
+from tests.support.managed_sites import run_module
 
 TRANSCRIPTS = Path(__file__).with_name("transcripts")
 VARYING_NUMBER = re.compile(r"[\d.]+(?= ms$| s after the loss| acknowledged records)|(?<=\[c1 )[^]]+", re.MULTILINE)

@@ -8,8 +8,6 @@ from pathlib import Path
 import pytest
 
 from pairvol.testing import ArrayFactory, ModePage, VpdPage
-from scripts.harness.configuration import section
-from scripts.harness.managed_sites import ManagedSites
 from storage_model.errors import UserError
 from storage_model.standards.scsi_copy import CopyRequest, Cscd, ListIdUsage, Segment
 from storage_model.standards.scsi_log import PageControl
@@ -23,7 +21,9 @@ from target.emulator.device_profiles.identifiers import anonymize
 from target.emulator.device_profiles.profile import DeviceProfile
 from target.scsi.unit.limits import BlockLimits
 from target.testing.harness.processes import ROOT
+from tests.support.config_sections import section
 from tests.support.configuration import load_configuration
+from tests.support.managed_sites import ManagedSites
 from tests.support.scsi_codecs import encode_copy_request
 
 INVALID_FIELD = "5/24/00"

@@ -13,10 +13,10 @@ from pathlib import Path
 import aiomqtt
 import pytest
 
-from scripts.harness.broker import installed_mosquitto
 from target.testing.harness.processes import ChildProcess, free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
+from tests.support.broker import installed_mosquitto
 from tests.support.link_certificates import Authority
 from tests.support.shims import plain_array, shim
 

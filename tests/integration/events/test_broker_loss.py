@@ -9,10 +9,10 @@ from pathlib import Path
 import aiomqtt
 import pytest
 
-from scripts.harness.broker import start_broker
 from storage_model.options.broker import Broker
 from storage_model.process.mqtt_connection import MqttConnection
 from target.testing.harness.waiting import wait_until
+from tests.support.broker import start_broker
 
 
 async def publish_while_the_connection_ends(client: aiomqtt.Client) -> None:

@@ -18,8 +18,6 @@ import pytest
 from initiator_shim.pair_client import PairCommandFailed, send_pair_control
 from initiator_shim.pyscsi_commands import Reserve6
 from pairvol.testing import ArrayPair
-from scripts.harness.configuration import PairSpec
-from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from storage_model.pair.timeouts import FIRST_CONTACT_SECONDS
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
@@ -29,7 +27,9 @@ from target.events.command_log import describe_command
 from target.events.summary import summarize
 from target.testing.harness.processes import ROOT, running
 from target.testing.harness.waiting import wait_until
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import OPERATOR, ArrayUnderTest, HandWrittenSites
+from tests.support.managed_sites import ManagedSite, ManagedSites
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, local_cli, manage
 
 

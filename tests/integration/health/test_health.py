@@ -10,18 +10,18 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.configuration import PairSpec
-from scripts.harness.managed_sites import ManagedSite
-from scripts.harness.witness import WitnessProcess
 from target.testing.harness.processes import free_port, running
 from tests.support.array_process import running_array
 from tests.support.cdbs import TEST_UNIT_READY, read_cdb, write_cdb
 from tests.support.cli import cli
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.health_waits import wait_for_output
 from tests.support.link_certificates import Authority
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
+from tests.support.managed_sites import ManagedSite
 from tests.support.management import manage
+from tests.support.witness_process import WitnessProcess
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,6 @@ import pytest
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
-from scripts.harness.managed_sites import TIMEOUT_SECONDS
 from storage_model.pair.states import PairRole
 from storage_model.reservations.persistent import ReservationType
 from storage_model.standards.scsi_cdb import PrOutAction
@@ -18,6 +17,7 @@ from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from tests.support.cdbs import RELEASE_6, RESERVE_6, TEST_UNIT_READY, pr_out_cdb, read_cdb, write_cdb
 from tests.support.hand_written_sites import BLOCK
 from tests.support.health_waits import format_report, has_text, wait_for_health, wait_for_output
+from tests.support.managed_sites import TIMEOUT_SECONDS
 from tests.support.pages import page
 from tests.support.quorum_sites import QUORUM_LUN, QuorumSites, quorum_sites, send
 

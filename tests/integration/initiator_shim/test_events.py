@@ -7,8 +7,8 @@ from pathlib import Path
 import aiomqtt
 
 from initiator_shim.event_bus import ShimEventBus
-from scripts.harness.broker import start_broker
 from storage_model.options.broker import Broker
+from tests.support.broker import start_broker
 from tests.support.shims import plain_array, shim
 
 PRESENCE = "pairvol/shim/node/presence"

@@ -11,7 +11,6 @@ import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import PairCommandFailed
-from scripts.harness.configuration import PairSpec
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
@@ -22,6 +21,7 @@ from storage_model.standards.scsi_persistent_reservation import BasicParameters
 from storage_model.standards.scsi_sense import SenseKey
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import RESERVE_6, pr_out_cdb, write_cdb
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest
 from tests.support.pair_reservations import equal_tables
 from tests.support.quorum_cluster import QUORUM, HandWrittenCluster, cluster

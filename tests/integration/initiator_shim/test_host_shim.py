@@ -15,7 +15,6 @@ from initiator_shim.initiator.session_errors import LoginRefused
 from initiator_shim.initiator.transport import IscsiSession, discover
 from initiator_shim.pair_client import PairCommandFailed, send_pair_control
 from initiator_shim.service import serve_shim
-from scripts.harness.managed_sites import TIMEOUT_SECONDS, run_module
 from storage_model.nexus import ITNexus
 from storage_model.options.address import Address
 from storage_model.options.token import ShimToken
@@ -25,6 +24,7 @@ from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import RELEASE_6, RESERVE_6, RESERVE_10, write_cdb
 from tests.support.hand_written_sites import BLOCK
+from tests.support.managed_sites import TIMEOUT_SECONDS, run_module
 from tests.support.quorum_sites import QUORUM_LUN, QuorumSites, quorum_sites, send
 from tests.support.shims import GOOD, RESERVATION_CONFLICT
 

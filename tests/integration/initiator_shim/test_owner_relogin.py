@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
-from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from tests.support.cdbs import RESERVE_6, write_cdb
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import BLOCK, HandWrittenSites
 from tests.support.shims import GOOD, RESERVATION_CONFLICT, shim
 

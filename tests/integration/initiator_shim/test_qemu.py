@@ -4,11 +4,11 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from tests.support.cdbs import write_cdb
 from tests.support.client_tools import patterned, run_tool
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import HandWrittenSites, sense_of
 from tests.support.shims import ShimUnderTest, shim
 

@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.transport import discover
-from scripts.harness.configuration import PairSpec
 from storage_model.standards.scsi_task import TaskFunction
 from target.testing.harness.processes import ChildProcess, free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
 from tests.support.cdbs import RESERVE_6, TEST_UNIT_READY, read_cdb, write_cdb
 from tests.support.client_tools import run
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.raw_initiator import RawInitiator
 from tests.support.shims import GOOD, ShimUnderTest, plain_array, shim

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.managed_sites import ManagedSite, ManagedSites
+from tests.support.managed_sites import ManagedSite, ManagedSites
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.managed_sites import ManagedSite, ManagedSites, run_module
 from storage_model.errors import ErrorCode, UserError
 from storage_model.options.address import Address, split_address
 from storage_model.options.token import VaultToken, WitnessToken
@@ -22,6 +21,7 @@ from target.network.http import HttpClientStream
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.api import connect_api, enable_api
+from tests.support.managed_sites import ManagedSite, ManagedSites, run_module
 
 HOST = "iqn.2026-11.org.example:node"
 

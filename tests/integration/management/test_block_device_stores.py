@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.managed_sites import ManagedSites
 from tests.support.loop_device import MakeDevice, memory_devices  # noqa: F401 - a fixture
+from tests.support.managed_sites import ManagedSites
 from tests.support.management import manage
 
 pytestmark = pytest.mark.slow

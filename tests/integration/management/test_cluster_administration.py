@@ -9,10 +9,10 @@ import pytest
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
-from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSites
 from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import RESERVE_6, read_cdb, write_cdb
+from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSites
 from tests.support.management import local_cli
 from tests.support.quorum_sites import QUORUM_LUN, QuorumSites
 

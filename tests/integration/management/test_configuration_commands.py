@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.named_commands import build_command
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.errors import UserError
 from storage_model.standards.scsi_pages import VpdPage
 from target.cli.main import main
 from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.processes import free_port, running
+from tests.support.managed_sites import ManagedSite
 from tests.support.management import local_cli, manage
 
 CONFIG = """

@@ -4,12 +4,12 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.managed_sites import ManagedSite
 from target.assembly.config_source import ConfigSource
 from target.assembly.running_array import running_array
 from target.testing.harness.processes import running
 from target.testing.harness.waiting import wait_until
 from tests.support.backups import SECONDS, SIZE_BYTES, read_all, scribble
+from tests.support.managed_sites import ManagedSite
 
 SETTING = '[array]\ncopy_priority = "{}"\n'
 

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from target.testing.harness.waiting import wait_until
 from tests.support.credentials import can_read, list_credentials
 from tests.support.health import list_commands
 from tests.support.health_waits import has_advice, wait_for_health
+from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,6 @@ from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.session_errors import LoginRefused
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import report_array
-from scripts.harness.configuration import PairSpec
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret
 from target.api.array_report import ArrayReport
@@ -24,6 +23,7 @@ from target.testing.harness.processes import ROOT
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import RESERVE_6, TEST_UNIT_READY
 from tests.support.client_tools import run_tool
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 from tests.support.management import connect_admin, local_cli, manage
 from tests.support.terminal import run_on_terminal

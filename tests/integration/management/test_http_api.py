@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from scripts.harness.managed_sites import ManagedSites
 from storage_model.process.locations import ADMIN_SOCKET, short_socket_path
 from target.api.protocol import MAX_REQUEST_BYTES, OPENAPI_PATH, STREAM_TYPE, command_path
 from target.assembly.command_table import COMMANDS
 from target.network.http import HttpClientStream
 from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.waiting import wait_until
+from tests.support.managed_sites import ManagedSites
 from tests.support.management import local_cli, manage
 
 

@@ -12,7 +12,6 @@ from types import SimpleNamespace
 import pytest
 
 from initiator_shim.initiator.session_errors import LoginRefused
-from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.options.token import JoinToken
@@ -23,6 +22,7 @@ from target.management.setup.exchange import PREAMBLE, send_request
 from target.management.setup.site_directory import SiteDirectory
 from target.testing.harness.waiting import wait_until
 from tests.support import slow_contact_array
+from tests.support.managed_sites import ManagedSite, ManagedSites
 
 WITNESS = "http://127.0.0.1:1"
 

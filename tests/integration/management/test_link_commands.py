@@ -13,9 +13,6 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
-from scripts.harness.configuration import PairSpec
-from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
-from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
@@ -27,10 +24,13 @@ from target.state.site_files import SiteFiles
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import write_cdb
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import BLOCK, SERIALS, HandWrittenSites
 from tests.support.health_waits import lacks_finding, wait_for_health
 from tests.support.link_certificates import Authority
+from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from tests.support.management import local_cli, manage
+from tests.support.witness_process import WitnessProcess
 
 ALL_CRASH_POINTS = bool(os.environ.get("PAIRVOL_ALL_CRASH_POINTS"))
 

@@ -9,7 +9,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.options.address import Address
 from storage_model.process.listening_sockets import ListeningSockets, Purpose
 from target.cli.main import main
@@ -17,6 +16,7 @@ from target.cli.systemd import WITNESS_SERVICE
 from target.configuration.site_record import PeerRecord
 from target.health.unavailable_addresses import list_unavailable_addresses
 from target.state.site_files import SiteFiles
+from tests.support.managed_sites import ManagedSite
 from tests.support.name_server import NAME, serve_name
 
 PROBLEM = f"resolves {NAME} only to the loopback address 127.0.1.1"

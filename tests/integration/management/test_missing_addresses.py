@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.options.address import Address
 from target.api.health_report import Health, Kind, Level
 from target.state.site_files import SiteFiles
 from target.testing.harness.processes import ProcessFailed, free_port
 from tests.support.health_waits import is_healthy, wait_for_health
+from tests.support.managed_sites import ManagedSite, ManagedSites
 
 pytestmark = pytest.mark.slow
 

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from scripts.harness.configuration import PairSpec
 from storage_model.errors import UserError
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag, VerifyState
 from target.testing.harness.processes import ProcessResult
 from target.testing.harness.waiting import wait_until
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
 from tests.support.health_waits import has_advice, wait_for_health
 from tests.support.management import local_cli, manage

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import FenceLevel, PairRole
 from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_task import ScsiStatus
@@ -16,6 +15,7 @@ from tests.support.cdbs import SYNCHRONIZE_CACHE, pr_out_cdb
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, until_protected
 from tests.support.management import local_cli
 from tests.support.pair_reservations import equal_tables
+from tests.support.witness_process import WitnessProcess
 
 _REGISTER_KEY_7 = pr_out_cdb(PrOutAction.REGISTER), bytes(8) + (7).to_bytes(8) + bytes(8)
 _QUEUE_DEPTH = 2

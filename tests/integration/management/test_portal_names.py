@@ -3,10 +3,10 @@
 from contextlib import closing
 from pathlib import Path
 
-from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.options.address import Address
 from storage_model.options.token import ShimToken
 from target.testing.harness.processes import free_port, running
+from tests.support.managed_sites import ManagedSite, ManagedSites
 
 HOST = "iqn.2026-11.org.example:node2"
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from target.testing.harness.processes import running
+from tests.support.managed_sites import ManagedSite, ManagedSites
 from tests.support.management import local_cli
 
 

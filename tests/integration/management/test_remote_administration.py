@@ -5,9 +5,9 @@ import json
 from contextlib import closing, suppress
 from pathlib import Path
 
-from scripts.harness.managed_sites import run_module
 from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.processes import ProcessResult
+from tests.support.managed_sites import run_module
 
 OPTIONS = "--portal", "127.0.0.1:0", "--volume", "1MiB"
 

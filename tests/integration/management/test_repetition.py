@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from target.testing.harness.processes import free_port
 from tests.support.backups import RARELY, running_installation
+from tests.support.managed_sites import ManagedSite, ManagedSites
 
 pytestmark = pytest.mark.slow
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from target.testing.harness.processes import free_port
+from tests.support.managed_sites import ManagedSite, ManagedSites
 
 
 @pytest.fixture

@@ -21,8 +21,6 @@ from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.named_commands import build_command
-from scripts.harness.configuration import PairSpec
-from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret
 from storage_model.options.token import JoinToken
@@ -40,9 +38,11 @@ from target.replication.witness.etcd import Etcd
 from target.state.site_files import SiteFiles
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import pr_out_cdb, write_cdb
+from tests.support.config_sections import PairSpec
 from tests.support.credentials import can_read, list_credentials
 from tests.support.hand_written_sites import HandWrittenSites, sense_of
 from tests.support.health_waits import has_text, wait_for_health
+from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from tests.support.management import manage
 
 pytestmark = pytest.mark.slow

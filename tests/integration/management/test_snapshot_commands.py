@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
-from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
@@ -20,6 +19,7 @@ from tests.support import pausing_array
 from tests.support.array_process import identity
 from tests.support.cdbs import write_cdb
 from tests.support.hand_written_sites import BLOCK
+from tests.support.managed_sites import ManagedSite, ManagedSites
 
 pytestmark = pytest.mark.slow
 

@@ -13,8 +13,6 @@ from typing import Any
 import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
-from scripts.harness.configuration import PairSpec
-from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
 from storage_model.pair.states import PairRole, PairState
 from storage_model.standards.scsi_cdb import PrOutAction
@@ -24,6 +22,7 @@ from target.replication.resync.data_scan import MAX_SCAN_BYTES
 from target.state.site_files import SiteFiles
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import pr_out_cdb
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import (
     BLOCK,
     SERIALS,
@@ -35,6 +34,7 @@ from tests.support.health_waits import format_report, wait_for_health
 from tests.support.management import local_cli, manage
 from tests.support.pair_reservations import equal_tables
 from tests.support.site_records import mark_pending, store_pending
+from tests.support.witness_process import WitnessProcess
 
 KILLS = int(os.environ.get("PAIRVOL_VOLUME_KILLS", "2"))
 CONCURRENT_ADDS = int(os.environ.get("PAIRVOL_VOLUME_ADDS", "8"))

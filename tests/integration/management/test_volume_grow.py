@@ -14,13 +14,12 @@ import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.named_commands import build_command
-from scripts.harness.configuration import PairSpec
-from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
 from storage_model.protocol.pair_status import StatusFlag
 from target.api.protocol import JsonObject
 from target.state.site_files import SiteFiles
 from target.testing.harness.waiting import wait_until
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import (
     BLOCK,
     ArrayUnderTest,
@@ -32,6 +31,7 @@ from tests.support.health_waits import has_text, is_healthy, wait_for_health
 from tests.support.loop_device import LOOP_BYTES, AttachLoop
 from tests.support.management import local_cli, manage
 from tests.support.pair_reload import write
+from tests.support.witness_process import WitnessProcess
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.configuration import PairSpec
 from storage_model.errors import PairvolError, UserError
 from storage_model.pair.states import Arbiter, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
@@ -20,6 +19,7 @@ from target.api.health_report import Health
 from target.api.protocol import JsonObject
 from target.management.execution.context import QUERY_TIMEOUT_SECONDS
 from target.testing.harness.waiting import wait_until
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import (
     BLOCK,
     SERIALS,

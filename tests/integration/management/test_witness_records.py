@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
-from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from storage_model.pair.tiebreak import takeover_logs
 from storage_model.protocol.pair_status import StatusFlag
 from target.api.health_report import Kind
@@ -19,6 +18,7 @@ from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import write_cdb
 from tests.support.credentials import can_read, list_credentials
 from tests.support.health_waits import has_finding, lacks_finding, wait_for_health
+from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 
 pytestmark = pytest.mark.slow
 

@@ -13,8 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.managed_sites import ManagedSite, ManagedSites
-from scripts.harness.witness import SecureWitnessProcess, WitnessProcess
 from storage_model.options.address import Address
 from storage_model.options.token import WitnessToken
 from storage_model.pair.protection import Protection
@@ -22,6 +20,8 @@ from storage_model.pair.states import PairRole
 from target.testing.harness.processes import ChildProcess, ProcessResult, free_port, run_to_end
 from target.testing.harness.waiting import wait_until
 from tests.support.idle_clients import idle_http_clients
+from tests.support.managed_sites import ManagedSite, ManagedSites
+from tests.support.witness_process import SecureWitnessProcess, WitnessProcess
 
 DEADLINE = 60.0
 PAIRVOL = sys.executable, "-m", "target"

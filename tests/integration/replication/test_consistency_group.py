@@ -10,7 +10,6 @@ import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.pair_client import PairCommandFailed
-from scripts.harness.configuration import PairSpec
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
@@ -19,6 +18,7 @@ from target.emulator.faults.proxy import CutMode
 from target.management.pair_control.takeover import TakeoverResult
 from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
 
 PAIRS = 16

@@ -16,7 +16,6 @@ import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
-from scripts.harness.configuration import PairSpec
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
@@ -24,6 +23,7 @@ from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 from target.replication.resync.copy_task import MAX_CHUNKS_IN_FLIGHT
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import TEST_UNIT_READY, write_cdb
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
 
 WORKERS = 8

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from target.replication.resync.data_scan import MAX_SCAN_BYTES
 from tests.support.cli import cli
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import BLOCK, HandWrittenSites
 
 RECORD = b"precious".ljust(BLOCK, b".")

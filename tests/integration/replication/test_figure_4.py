@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.pair_client import PairCommandFailed
-from scripts.harness.configuration import PairSpec
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOut
 from target.emulator.faults.proxy import CutMode
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import SERIALS, ArrayUnderTest, HandWrittenSites
 
 RESYNC = PairOut.RESYNC

@@ -8,17 +8,17 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.pair_client import PairCommandFailed
-from scripts.harness.configuration import PairSpec
-from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.emulator.faults.proxy import CutMode
 from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of
 from tests.support.health_waits import wait_for_output
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload
 from tests.support.pair_reservations import equal_tables, read_wwid, register_and_reserve
+from tests.support.witness_process import WitnessProcess
 
 DATA = PairSpec("data", size="2MiB")
 NEEDS_OPERATOR = (2, 0x0403)

@@ -12,7 +12,6 @@ from initiator_shim.initiator.session_errors import LoginRefused
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession, discover
 from initiator_shim.named_commands import build_command
-from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from storage_model.options.address import Address, format_address
 from storage_model.options.secret import Secret
 from storage_model.reservations.persistent import ReservationType
@@ -25,6 +24,7 @@ from target.management.setup import commands
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import pr_out_cdb, write_cdb
+from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 
 TARGET = "iqn.2003-01.org.example:shop"
 HOSTS = {"berlin": "iqn.2026-11.org.example:node1", "paris": "iqn.2026-11.org.example:node2"}

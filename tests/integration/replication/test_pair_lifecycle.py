@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.pair_client import PairCommandFailed
-from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.testing.harness.waiting import wait_until
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import BLOCK, HandWrittenSites, sense_of
 
 IN_TRANSITION = (0x2, 0x040A)

@@ -9,7 +9,6 @@ import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
-from scripts.harness.configuration import PairSpec
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
@@ -20,6 +19,7 @@ from storage_model.standards.scsi_sense import SenseKey
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import TEST_UNIT_READY, pr_out_cdb, read_cdb, write_cdb
 from tests.support.client_tools import SUITES, run_suite
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
 from tests.support.pair_reservations import CHECK, CONFLICT, GOOD, equal_tables, full_status
 

@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
-from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.standards.scsi_cdb import PrInAction, PrOutAction
@@ -15,6 +14,7 @@ from target.testing.harness.waiting import wait_until
 from tests.support.array_process import identity
 from tests.support.cdbs import pr_in_cdb, pr_out_cdb, write_cdb
 from tests.support.cli import cli
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import OPERATOR, ArrayUnderTest, HandWrittenSites, sense_of
 from tests.support.management import manage
 

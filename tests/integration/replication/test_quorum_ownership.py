@@ -9,7 +9,6 @@ import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import PairCommandFailed
-from scripts.harness.configuration import PairSpec, section
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
@@ -17,6 +16,7 @@ from storage_model.protocol.pair_status import PairStatus
 from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import RELEASE_6, RESERVE_6, TEST_UNIT_READY, write_cdb
+from tests.support.config_sections import PairSpec, section
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of
 
 ISID = bytes.fromhex("00023d0000aa")

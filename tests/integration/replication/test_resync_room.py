@@ -3,8 +3,8 @@
 import os
 from pathlib import Path
 
-from scripts.harness.managed_sites import ManagedSites
 from tests.support.backups import read_all, scribble, small_file_system
+from tests.support.managed_sites import ManagedSites
 
 MIB = 1 << 20
 

@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.pair_client import PairCommandFailed
-from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import FenceLevel, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import SYNCHRONIZE_CACHE
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of
 from tests.support.management import manage
 

@@ -10,11 +10,11 @@ import pytest
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.named_commands import build_command
-from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSites
 from storage_model.pair.states import PairState
 from storage_model.volume import UNMAP_PIECE_BYTES
 from tests.support.cdbs import read_cdb, write_cdb
 from tests.support.hand_written_sites import BLOCK
+from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSites
 
 pytestmark = pytest.mark.slow
 

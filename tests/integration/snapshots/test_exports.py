@@ -11,7 +11,6 @@ import aiohttp
 import pytest
 
 from pairvol.testing import Device, VpdPage
-from scripts.harness.managed_sites import ManagedSites
 from storage_model.errors import UserError
 from storage_model.snapshot import SnapshotExport
 from storage_model.volume import SpaceExhausted
@@ -26,6 +25,7 @@ from tests.support.array_reload import reload_array
 from tests.support.client_tools import run_tool
 from tests.support.disk_user import GOOD, DiskUser
 from tests.support.fault_commands import read_letters
+from tests.support.managed_sites import ManagedSites
 from tests.support.management import local_cli, manage
 from tests.support.snapshot_array import FILE, NEW, OTHER, list_states, make_config, running, snapshot_and_overwrite
 

@@ -3,7 +3,6 @@
 from contextlib import suppress
 from pathlib import Path
 
-from scripts.harness.managed_sites import ManagedSites
 from storage_model.pair.states import PairState
 from target.state.metadata_database import RESERVED_BYTES
 from target.state.metadata_store import MetadataStore
@@ -12,6 +11,7 @@ from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
 from tests.support.backups import scribble
 from tests.support.loop_device import freezable_disk  # noqa: F401 - a fixture
+from tests.support.managed_sites import ManagedSites
 from tests.support.management import manage
 
 

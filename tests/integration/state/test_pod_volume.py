@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.managed_sites import ManagedSites
 from storage_model.errors import UserError
 from storage_model.options.secret import SecretSource
 from storage_model.process.secret_files import read_secret
 from target.api.health_report import Level
 from target.state.state_directory import check_is_private
+from tests.support.managed_sites import ManagedSites
 
 FS_GROUP = 54321
 SHARED_GROUP = 65534  # nogroup

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
-from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite
 from target.api.health_report import Level
 from target.replication.witness.key_file import KeyDatabase
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import write_cdb
 from tests.support.hand_written_sites import BLOCK
+from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite
 
 
 def copy_like_rsync(source: Path, copy: Path) -> None:

@@ -14,7 +14,6 @@ import pytest
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
-from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from target.api.health_report import Kind
 from target.testing.harness.processes import ChildProcess, run_to_end
@@ -23,6 +22,7 @@ from tests.support.cdbs import read_cdb, write_cdb
 from tests.support.health import list_commands
 from tests.support.health_waits import has_advice, has_finding, has_text, is_healthy, wait_for_health
 from tests.support.loop_device import MakeDevice, memory_devices  # noqa: F401 (a fixture)
+from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 
 pytestmark = pytest.mark.slow
 

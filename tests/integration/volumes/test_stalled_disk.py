@@ -14,12 +14,12 @@ from initiator_shim.initiator.session_errors import SessionLost
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.named_commands import build_command
 from initiator_shim.pair_client import PairCommandFailed
-from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
 from tests.support.cdbs import TEST_UNIT_READY, read_cdb, write_cdb
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 

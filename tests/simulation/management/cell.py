@@ -14,7 +14,6 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any, TypeVar
 
-from scripts.harness.managed_sites import ManagedSite
 from target.assembly.running_array import import_deferred_modules
 from target.backup.vault.setup import init_vault
 from target.cli.table import load_commands
@@ -25,6 +24,7 @@ from tests.simulation.management.state_disk import read_image
 from tests.simulation.management.world import ADDRESSES, MACHINES, START_SECONDS, VAULT, Backup, World
 from tests.simulation.management.writer import Writer
 from tests.simulation.run import run_until_violation
+from tests.support.managed_sites import ManagedSite
 
 OUTAGE_SECONDS = 8.0
 SETTLE_SECONDS = 20.0

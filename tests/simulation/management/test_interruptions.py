@@ -4,13 +4,13 @@ import re
 
 import pytest
 
-from scripts.harness.managed_sites import run_module
 from target.cli.table import load_commands
 from target.command_line.client import ConnectedCommand
 from tests.matrix.commands import READ_ONLY_COMMANDS
 from tests.simulation.management.invocations import INVOCATIONS, NOT_INTERRUPTED
 from tests.simulation.management.mutants import MUTANTS
 from tests.simulation.management.sweep import CellResult, Selection, Verdict, sweep
+from tests.support.managed_sites import run_module
 
 _SCENARIOS = "tests.simulation.management.scenarios"
 REGRESSIONS = (

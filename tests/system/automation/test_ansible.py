@@ -7,10 +7,10 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from scripts.harness.managed_sites import ManagedSite
 from target.management.setup.site_directory import SiteDirectory
 from target.testing.harness.processes import ROOT, run_to_end
 from target.testing.harness.waiting import wait_until
+from tests.support.managed_sites import ManagedSite
 
 TIMEOUT_SECONDS = 300.0
 

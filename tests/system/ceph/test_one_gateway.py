@@ -14,7 +14,6 @@ from typing import Any
 import pytest
 
 from initiator_shim.named_commands import build_command
-from scripts.harness.configuration import PairSpec
 from scripts.libiscsi_suite.kinds import Kind
 from scripts.libiscsi_suite.suite_run import Tool, list_tests, run_kind
 from storage_model.pair.states import PairState
@@ -31,6 +30,7 @@ from target.testing.harness.waiting import wait_until
 from target.volumes.network_volume import DoneCallback
 from tests.support.cdbs import TEST_UNIT_READY
 from tests.support.cli import cli
+from tests.support.config_sections import PairSpec
 from tests.support.disk_user import GOOD, NO_MEDIUM, NO_SPACE, SECONDS, TRY_AGAIN, result_of
 from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.management import manage

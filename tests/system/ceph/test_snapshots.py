@@ -10,7 +10,6 @@ from unittest.mock import patch
 import pytest
 
 from initiator_shim.named_commands import build_command
-from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.volume import Extent
@@ -25,6 +24,7 @@ from target.snapshots.rollback import SnapshotRollback
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import read_cdb
 from tests.support.cli import cli
+from tests.support.config_sections import PairSpec
 from tests.support.disk_user import GOOD, SECONDS
 from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.management import local_cli

@@ -12,11 +12,11 @@ from typing import Any, Self
 
 import pytest
 
-from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from target.testing.harness.processes import running
 from target.testing.harness.waiting import wait_until
-from tests.matrix.hosts import GOOD, REGIONS, ZEROS, Contents, Host
 from tests.support.health_waits import wait_for_output
+from tests.support.hosts import GOOD, REGIONS, ZEROS, Contents, Host
+from tests.support.managed_sites import ManagedSite, ManagedSites
 from tests.system.ceph.small_ceph import SmallCeph
 
 MIB = 1 << 20

@@ -6,9 +6,9 @@ import signal
 from contextlib import suppress
 from pathlib import Path
 
-from scripts.harness.configuration import section
 from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.waiting import wait_until
+from tests.support.config_sections import section
 from tests.system.linux.network import HOST_ADDRESS, Network
 
 TARGET = "iqn.2026-11.org.pairvol:linux"

@@ -5,10 +5,10 @@ import json
 import sys
 from pathlib import Path
 
-from scripts.harness.configuration import PairSpec
 from target.testing.harness.arrays import NamedTarget
 from target.testing.harness.processes import READY_SECONDS
 from target.testing.harness.waiting import wait_until
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 from tests.system.linux.network import HOST_ADDRESS, Network
 

@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.configuration import PairSpec
-from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter, PairRole
 from storage_model.protocol.pair_status import StatusFlag
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import SYNCHRONIZE_CACHE
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
+from tests.support.witness_process import WitnessProcess
 from tests.system.linux.failing_disk import FailingDisk, failing_disk
 
 PAGE = 4096 // BLOCK

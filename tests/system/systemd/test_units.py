@@ -16,13 +16,13 @@ from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.session_errors import LoginRefused
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.named_commands import build_command
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.options.secret import Secret
 from target.cli.systemd import UNITS
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import RESERVE_6, SYNCHRONIZE_CACHE, TEST_UNIT_READY, read_cdb, write_cdb
 from tests.support.loop_device import AttachLoop
+from tests.support.managed_sites import ManagedSite
 from tests.support.quorum_sites import quorum_sites, send
 from tests.support.shims import GOOD
 from tests.system.systemd.machine import SOURCE, TIMEOUT_SECONDS, USER, Machine

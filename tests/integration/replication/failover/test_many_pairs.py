@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.configuration import PairSpec, section
-from scripts.harness.witness import EtcdProcess
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.witness.store import WitnessEndpoint
 from target.testing.harness.waiting import wait_until
+from tests.support.config_sections import PairSpec, section
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, until_protected
 from tests.support.link_certificates import Authority
+from tests.support.witness_process import EtcdProcess
 from tests.support.witnesses import enable_authentication
 
 LUNS = range(256)

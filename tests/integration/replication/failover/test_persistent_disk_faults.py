@@ -15,8 +15,6 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.configuration import PairSpec
-from scripts.harness.witness import WitnessProcess
 from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import Arbiter
 from storage_model.reservations.persistent import ReservationType
@@ -25,8 +23,10 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.state.metadata_store import MetadataStore
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import pr_out_cdb, write_cdb
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
+from tests.support.witness_process import WitnessProcess
 
 LIMIT_SECONDS = {"full": 5.0, "failing": 5.0, "frozen": 15.0}
 _REGION_BLOCKS = 128

@@ -5,14 +5,14 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.configuration import PairSpec
-from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import RESERVE_6, write_cdb
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import BLOCK, HandWrittenSites
 from tests.support.shims import GOOD, RESERVATION_CONFLICT, shim
+from tests.support.witness_process import WitnessProcess
 
 DEADLINE = 60.0
 PAIRS = (

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.waiting import wait_until
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites, sense_of
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 

@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.configuration import PairSpec
-from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.waiting import wait_until
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
+from tests.support.witness_process import WitnessProcess
 
 MIB = 1 << 20
 LINK_BYTES_PER_SECOND = 5e6

@@ -4,13 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import SERIALS, ArrayUnderTest
 from tests.support.link_certificates import Authority
 

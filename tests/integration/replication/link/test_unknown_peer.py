@@ -11,7 +11,6 @@ from typing import Any, Self
 import crc32c
 import pytest
 
-from scripts.harness.configuration import PairSpec
 from storage_model.pair.record import PairEpoch
 from storage_model.pair.states import PairState
 from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, VERSIONS, AdvertisedPair, Hello
@@ -24,6 +23,7 @@ from target.health.monitor import HealthMonitor
 from target.state.metadata_store import MetadataStore
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
+from tests.support.config_sections import PairSpec
 from tests.support.configuration import parse_config
 from tests.support.hand_written_sites import BLOCK, SERIALS, ArrayUnderTest, HandWrittenSites
 

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.configuration import PairSpec
-from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter
 from target.testing.harness.waiting import wait_until
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import BLOCK, HandWrittenSites
+from tests.support.witness_process import WitnessProcess
 
 
 @pytest.mark.slow

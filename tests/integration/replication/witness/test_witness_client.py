@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from scripts.harness.witness import EtcdProcess
 from storage_model.options.secret import Secret
 from target.emulator.faults.proxy import CutMode, LinkProxy
 from target.network.certificates import parse_certificates
@@ -25,6 +24,7 @@ from target.replication.witness.store import GuardedResult, StoreUnreachable, Wi
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.link_certificates import Authority
+from tests.support.witness_process import EtcdProcess
 from tests.support.witnesses import enable_authentication
 
 

@@ -13,7 +13,6 @@ from typing import Any
 import aiohttp
 import pytest
 
-from scripts.harness.witness import EtcdProcess, SecureWitnessProcess, WitnessProcess
 from storage_model.options.secret import Secret
 from target.replication.witness import member
 from target.replication.witness.etcd import Etcd
@@ -23,6 +22,7 @@ from target.replication.witness.store import GuardedResult, StoreUnreachable, Wi
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.link_certificates import Authority
+from tests.support.witness_process import EtcdProcess, SecureWitnessProcess, WitnessProcess
 from tests.support.witnesses import enable_authentication
 
 Document = dict[str, Any]

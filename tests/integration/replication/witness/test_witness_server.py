@@ -15,7 +15,6 @@ from typing import Any
 
 import pytest
 
-from scripts.harness.witness import SecureWitnessProcess
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret
 from target.network import listener
@@ -28,6 +27,7 @@ from target.replication.witness.store import GuardedResult, StoreUnreachable, Wi
 from target.testing.harness.processes import ChildProcess
 from target.testing.harness.waiting import wait_until
 from tests.support.idle_clients import idle_http_clients
+from tests.support.witness_process import SecureWitnessProcess
 
 DEADLINE = 30.0
 LOGIN = b"POST /v3/auth/authenticate HTTP/1.0\r\n"

@@ -10,8 +10,6 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from scripts.harness.configuration import PairSpec
-from scripts.harness.witness import EtcdProcess, WitnessProcess
 from storage_model.pair.states import Arbiter
 from storage_model.standards.scsi_task import ScsiStatus
 from target.configuration.credentials import load_witness
@@ -22,8 +20,10 @@ from target.replication.witness.store import NoWitness, WitnessEndpoint
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 from tests.support.health_waits import wait_for_output
+from tests.support.witness_process import EtcdProcess, WitnessProcess
 
 FORCED_TAKEOVER = "cci", "horctakeover", "data0", "--force", "--yes-i-know", "data0"
 

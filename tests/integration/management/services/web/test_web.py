@@ -19,7 +19,6 @@ from pyscsi.pyscsi.scsi import SCSI
 from initiator_shim.device import ReservationConflict
 from initiator_shim.pyscsi_commands import Reserve6
 from pairvol.testing import ArrayPair, Site
-from scripts.harness.managed_sites import ManagedSites
 from target.management.commands.status_document import build_status
 from target.management.services.web.metrics import render_metrics as metrics_of
 from target.testing.harness.processes import ROOT, ChildProcess, free_port
@@ -27,6 +26,7 @@ from target.testing.harness.waiting import wait_until
 from tests.support.array_command import ANY, assert_user_error
 from tests.support.array_process import ArrayProcess, running_array
 from tests.support.idle_clients import idle_http_clients
+from tests.support.managed_sites import ManagedSites
 from tests.support.management import manage
 
 WEB = ROOT / "target" / "management" / "services" / "web"

@@ -15,9 +15,6 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.pair_client import send_pair_control
-from scripts.harness.configuration import PairSpec
-from scripts.harness.managed_sites import ManagedSite
-from scripts.harness.witness import WitnessProcess
 from storage_model.options.address import Address
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PairControlOut, PairOption, PairOut, name_shim
 from target.management.services.web.load_history import SAMPLE_SECONDS
@@ -27,9 +24,12 @@ from target.testing.harness.waiting import wait_until
 from tests.support.backups import RARELY, scribble
 from tests.support.browser import DEADLINE_SECONDS, Browser, open_browser
 from tests.support.cdbs import RESERVE_6, write_cdb
+from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
+from tests.support.managed_sites import ManagedSite
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, manage
 from tests.support.quorum_sites import quorum_sites, send
+from tests.support.witness_process import WitnessProcess
 
 PAIRS = (
     PairSpec("db", "64MiB", active_active=True, group="shop"),

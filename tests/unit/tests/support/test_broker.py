@@ -6,8 +6,8 @@ from pathlib import Path
 import aiomqtt
 import pytest
 
-from scripts.harness.broker import start_broker
 from target.emulator.faults.proxy import CutMode, LinkProxy
+from tests.support.broker import start_broker
 
 DEADLINE = 30.0
 

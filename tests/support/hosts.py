@@ -1,4 +1,4 @@
-"""The hosts of the matrix, and the oracle for the data that they may read."""
+"""Hosts that write labelled regions, and the oracle for the data that they may read."""
 
 import asyncio
 import contextlib
@@ -11,7 +11,6 @@ from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.named_commands import build_command
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.reservations.persistent import ReservationType
 from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_pages import VpdPage
@@ -19,6 +18,7 @@ from storage_model.standards.scsi_persistent_reservation import BasicParameters
 from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.support.cdbs import READ_CAPACITY_10, TEST_UNIT_READY, pr_out_cdb, read_cdb, write_cdb
+from tests.support.managed_sites import ManagedSite
 
 REGION_BYTES = 64 << 10
 REGIONS = 64

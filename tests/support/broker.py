@@ -21,7 +21,7 @@ async def start_broker(directory: Path, deadline: float) -> tuple[ChildProcess, 
     Raises ProcessFailed if it does not accept connections within ``deadline`` seconds.
     """
     port = free_port()
-    command = [sys.executable, "-m", "scripts.harness.embedded_broker", str(port)]
+    command = [sys.executable, "-m", "tests.support.embedded_broker", str(port)]
     broker = await ChildProcess.start("broker", command, directory)
     await broker.until_listening(port, deadline)
     return broker, port

@@ -1,4 +1,4 @@
-"""The tests' default MQTT broker: ``python -m scripts.harness.embedded_broker PORT``."""
+"""The tests' default MQTT broker: ``python -m tests.support.embedded_broker PORT``."""
 
 import asyncio
 import contextlib

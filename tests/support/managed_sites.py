@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import NamedTuple, Self
 
 from initiator_shim.initiator.chap import ChapCredentials
-from scripts.harness.witness import WitnessProcess
 from storage_model.options.address import Address
 from storage_model.options.secret import Secret
 from storage_model.options.token import JoinToken
@@ -21,6 +20,7 @@ from target.testing.harness.arrays import NamedTarget
 from target.testing.harness.processes import ProcessResult, free_port, run_to_end
 from target.testing.harness.site import SiteProcess
 from target.testing.harness.waiting import wait_until
+from tests.support.witness_process import WitnessProcess
 
 TIMEOUT_SECONDS = 120.0
 _THIS_PAIRVOL = (sys.executable, "-m", "target")
