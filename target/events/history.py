@@ -29,6 +29,7 @@ from pathlib import Path
 from typing import Any
 
 from storage_model.event_marks import EventMarks
+from storage_model.process.atomic_files import write_atomically
 from storage_model.process.version import VERSION
 from target.api.commands.events import Event
 
@@ -207,15 +208,8 @@ def _append_to_file(path: Path, events: Sequence[Event]) -> None:
 
 
 def _replace_file(path: Path, events: Sequence[Event]) -> None:
-    temporary = path.with_suffix(".new")
-    try:
-        with open(temporary, "wb", opener=_open_private) as file:
-            file.write(_encode(events))
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(path)
-    finally:
-        temporary.unlink(missing_ok=True)
+    with write_atomically(path) as file:
+        file.write(_encode(events))
 
 
 def _read_events(path: Path) -> list[Event]:

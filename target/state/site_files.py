@@ -10,12 +10,12 @@ from typing import TypeVar
 
 from storage_model.errors import UserError, fix_for_file
 from storage_model.formats import Stored, decode_json, encode_json
+from storage_model.process.atomic_files import sync_parent_directory, write_atomically
 from storage_model.process.locations import SECRETS_DIRECTORY, SITE_RECORD_FILE
 from target.catalog.versions import CatalogVersion
 from target.configuration.lun_history import LunHistory
 from target.configuration.site_record import SiteRecord
 from target.state.reserve import fill_reserve, write_with_reserve
-from target.volumes.file_system import sync_parent_directory
 
 CATALOG_FILE = "catalog.json"
 """The stored version of the catalog. It is in the directory of secrets, because it has the hosts' CHAP secrets."""
@@ -126,18 +126,14 @@ class SiteFiles:
             raise UserError(f"cannot write {directory / name}: {error.strerror}", fix=fix_for_file(error)) from None
 
     def _write_file(self, directory: Path, name: str, data: bytes | None) -> None:
-        """Durably replace a file through a temporary one, or remove it if ``data`` is None. Raises OSError."""
-        temporary = f".{name}.new"
+        """Durably replace a file, or remove it if ``data`` is None. Raises OSError."""
         with self._open_directory(directory) as parent:
-            with suppress(FileNotFoundError):  # an old temporary file may be a link to another file
-                os.unlink(name if data is None else temporary, dir_fd=parent)
+            if data is None:
+                with suppress(FileNotFoundError):
+                    os.unlink(name, dir_fd=parent)
+                os.fsync(parent)
+                return
 
-            if data is not None:
-                flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-                with open(os.open(temporary, flags, 0o600, dir_fd=parent), "wb") as file:
-                    self.give_to_owner(file.fileno())
-                    file.write(data)
-                    file.flush()
-                    os.fsync(file.fileno())
-                os.replace(temporary, name, src_dir_fd=parent, dst_dir_fd=parent)
-        sync_parent_directory(directory / name)
+            with write_atomically(directory / name, directory=parent) as file:
+                self.give_to_owner(file.fileno())
+                file.write(data)

@@ -20,11 +20,12 @@ from typing import BinaryIO, TypeVar
 from zlib import crc32
 
 from storage_model.errors import UserError, fix_for_file
+from storage_model.process.atomic_files import sync_parent_directory
 from storage_model.volume import Buffer, MediumFailure, Volume
 from target.runtime.worker_threads import WorkerThreads
 from target.volumes.allocation import allocate_missing
 from target.volumes.companion_files import ATOMIC_LOG_SUFFIX, SIDE_DIRECTORY_SUFFIX
-from target.volumes.file_system import evicting_on_error, sync_parent_directory, write_durably
+from target.volumes.file_system import evicting_on_error, write_durably
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
 
 _T = TypeVar("_T")

@@ -13,10 +13,10 @@ from pathlib import Path
 
 from storage_model.errors import UserError, fix_for_file
 from storage_model.pair.dirty_bitmap import PAGE_BYTES, DirtyBitmap
+from storage_model.process.atomic_files import write_atomically
 from storage_model.volume import MediumFailure
 from target.runtime.state_watchdog import StateWatchdog
 from target.runtime.worker_threads import WorkerThreads
-from target.volumes.file_system import sync_parent_directory
 
 _RECOVERY_HINT = (
     "nothing was changed. If you delete this file, all regions become dirty and the next resync is a full copy"
@@ -67,16 +67,9 @@ class BitmapFile:
 
     def _create(self, bitmap: DirtyBitmap) -> None:
         """Create the file atomically and without holes, so that setting a dirty bit cannot fail with ENOSPC."""
-        new = self._path.with_name(self._path.name + ".new")
-        file = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-        try:
-            _extend(file, bitmap.page_count * PAGE_BYTES)
-            _write_pages(file, {page: bitmap.page_bytes(page) for page in bitmap.used_pages})
-            os.fsync(file)
-        finally:
-            os.close(file)
-        new.replace(self._path)
-        sync_parent_directory(self._path)
+        with write_atomically(self._path) as file:
+            _extend(file.fileno(), bitmap.page_count * PAGE_BYTES)
+            _write_pages(file.fileno(), {page: bitmap.page_bytes(page) for page in bitmap.used_pages})
 
     def reserve(self, size_bytes: int) -> None:
         """Durably extend the file with clean pages, for a volume of ``size_bytes``. Blocks; raises UserError."""

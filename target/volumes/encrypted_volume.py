@@ -9,18 +9,17 @@ probability of only 2 ** -4096.
 
 import asyncio
 import os
-import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Protocol
 
 from storage_model.errors import UserError
 from storage_model.options.secret import SecretSource
+from storage_model.process.atomic_files import write_atomically
 from storage_model.process.locations import fix_for_path
 from storage_model.process.secret_files import read_secret_file
 from storage_model.volume import AtomicVolume, Buffer, Extent, MediumFailure, Volume
 from target.volumes.companion_files import KEY_SUFFIX
-from target.volumes.file_system import sync_parent_directory
 
 KEY_BYTES = 64
 """Two AES-256 keys."""
@@ -87,7 +86,8 @@ class KeyFile:
             if volume.exists() and volume.stat().st_size and not path.exists():
                 raise UserError(f"volume file {volume}: its key {path} is missing", fix="restore it to read the volume")
             if not path.exists():
-                _create_key_file(path)
+                with write_atomically(path, may_replace=False) as file:  # another process may have just created it
+                    file.write(os.urandom(KEY_BYTES))
             key = read_secret_file(SecretSource(str(path), key_label="key file", separator=" "), _MAX_KEY_FILE_BYTES)
         except OSError as error:
             fix = fix_for_path(error, path.parent, is_read_only=False)
@@ -134,18 +134,6 @@ def check_has_no_key(volume: Path) -> None:
 
 def key_path(volume: Path) -> Path:
     return volume.with_name(volume.name + KEY_SUFFIX)
-
-
-def _create_key_file(path: Path) -> None:
-    """Create a key file atomically, through a temporary file, so that a crash cannot leave a partial key."""
-    descriptor, name = tempfile.mkstemp(prefix=f"{path.name}.", dir=path.parent)  # mode 0600
-    os.close(descriptor)
-    try:
-        _write_key(Path(name), os.urandom(KEY_BYTES))
-        os.link(name, path)  # link, not rename: do not replace a key that another process just created
-    finally:
-        os.unlink(name)
-    sync_parent_directory(path)
 
 
 def _write_key(path: Path, key: bytes) -> None:

@@ -10,10 +10,11 @@ from contextlib import suppress
 from pathlib import Path
 
 from storage_model.errors import UserError, fix_for_file
+from storage_model.process.atomic_files import sync_parent_directory
 from storage_model.shell import format_command
 from target.volumes.allocation import allocate_missing
 from target.volumes.block_device import check_device, device_volume_id, is_block_device, is_missing_device
-from target.volumes.file_system import is_open_for_writing, sync_parent_directory
+from target.volumes.file_system import is_open_for_writing
 from target.volumes.image_formats import SIGNATURE_BYTES, check_raw_header
 from target.volumes.path_errors import explain_open_error, explain_read_only_mode
 from target.volumes.volume_identity import read_volume_id

@@ -1,4 +1,4 @@
-"""File system calls: flagged reads and writes, page cache queries, the map of data and holes, and directory syncs. [IO]
+"""File system calls: flagged reads and writes, page cache queries, and the map of data and holes. [IO]
 
 A Python that was built against an old C library, such as conda-forge's, rejects all flags of ``os.preadv`` and
 ``os.pwritev``. The C library that it runs with usually has preadv2(2) and pwritev2(2), so they are called directly. If
@@ -15,7 +15,6 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
-from pathlib import Path
 from threading import Lock
 from typing import Final
 
@@ -267,23 +266,6 @@ def evicting_on_error(descriptor: int) -> Iterator[None]:
         with suppress(OSError):
             os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
         raise
-
-
-def sync_parent_directory(path: Path) -> None:
-    """Sync the directory of ``path``, so that creating, linking or removing the file is durable (fsync(2)).
-
-    Blocks; raises OSError.
-    """
-    try:
-        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    except PermissionError:
-        if os.access(path.parent, os.W_OK, effective_ids=True):
-            raise
-        return  # this process cannot have changed the directory, and root syncs the files that it creates there
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
 
 
 class FileExtents:

@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from target.volumes.file_system import sync_parent_directory
+from storage_model.process.atomic_files import sync_parent_directory
 from target.volumes.file_volume import FileVolume
 
 _BLOCK_LENGTH = 512

@@ -9,7 +9,6 @@ import errno
 import os
 import re
 import secrets
-import tempfile
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -20,10 +19,11 @@ from threading import Lock, Thread
 from typing import NamedTuple
 
 from storage_model.errors import UserError, fix_for_file
+from storage_model.process.atomic_files import write_atomically
 from storage_model.shell import format_command
 from target.runtime.machine_identity import machine_identity
 from target.volumes.block_device import device_volume_id, is_block_device
-from target.volumes.file_system import evicting_on_error, sync_parent_directory
+from target.volumes.file_system import evicting_on_error
 from target.volumes.store_access import access_store
 
 VOLUME_ID_XATTR = "user.pairvol.identity"
@@ -157,23 +157,9 @@ def _write_sidecar(path: Path, new_id: str, *, new: bool) -> str:
     """
     sidecar = sidecar_path(path)
     try:
-        descriptor, name = tempfile.mkstemp(prefix=f"{sidecar.name}.", dir=sidecar.parent)
-        try:
-            with open(descriptor, "w", encoding="ascii") as file:
-                file.write(f"{new_id}\n")
-                file.flush()
-                os.fsync(descriptor)
-                os.fchmod(descriptor, 0o644)  # the ID is not secret, and every reader of the volume needs it
-
-            if new:
-                os.replace(name, sidecar)
-            else:
-                os.link(name, sidecar)  # link, not rename: do not replace an ID that another array just stored
-        finally:
-            with suppress(FileNotFoundError):
-                os.unlink(name)
-
-        sync_parent_directory(sidecar)
+        # The ID is not secret, and every reader of the volume needs it.
+        with write_atomically(sidecar, mode=0o644, may_replace=new) as file:
+            file.write(f"{new_id}\n".encode())
         return new_id
     except FileExistsError:
         return _read_sidecar(sidecar, path) or new_id

@@ -13,6 +13,7 @@ from itertools import groupby, islice
 from pathlib import Path
 from typing import TypeVar
 
+from storage_model.process.atomic_files import sync_parent_directory, write_atomically
 from storage_model.snapshot import compute_reserve_bytes
 from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
 from target.backup.vault.deleted_files import DeletedFiles
@@ -24,7 +25,6 @@ from target.volumes.file_system import (
     count_allocated_bytes,
     evicting_on_error,
     punch_hole,
-    sync_parent_directory,
 )
 
 MAX_NAMES = 1 << 22
@@ -176,17 +176,11 @@ def _locate_temporary(path: Path) -> Path:
 
 
 def _replace(path: Path, pieces: Iterable[tuple[int, bytes]], size_bytes: int) -> None:
-    temporary = _locate_temporary(path)
-    temporary.unlink(missing_ok=True)  # a crash may have left it
-    try:
-        with _open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL) as descriptor:
-            for offset, data in pieces:
-                _write_all(descriptor, data, offset)
-            os.ftruncate(descriptor, size_bytes)
-            os.fsync(descriptor)
-        temporary.replace(path)
-    finally:
-        temporary.unlink(missing_ok=True)
+    _make_directory(path.parent)
+    with write_atomically(path, temporary_name=_locate_temporary(path).name) as file:
+        for offset, data in pieces:
+            _write_all(file.fileno(), data, offset)
+        file.truncate(size_bytes)
 
 
 def _remove(paths: Sequence[Path]) -> None:
@@ -234,7 +228,7 @@ def _unshare(path: Path, descriptor: int, kept: Sequence[tuple[int, int]], size_
         _replace(path, _read_data(descriptor, kept), size_bytes)
     else:
         path.unlink()
-    sync_parent_directory(path)
+        sync_parent_directory(path)
 
 
 def _list_gaps(ranges: Sequence[tuple[int, int]], size_bytes: int) -> list[tuple[int, int]]:

@@ -29,6 +29,7 @@ from typing import BinaryIO
 
 from storage_model.errors import ErrorCode, UserError, fix_for_file
 from storage_model.formats import Stored
+from storage_model.process.atomic_files import write_atomically
 from storage_model.process.locations import SYSTEM_STATE_DIR
 from target.api.client import CannotConnect
 from target.cli.paths.hiding import format_hiding_rules
@@ -42,7 +43,6 @@ from target.cli.paths.permissions import (
     make_change,
     undo_change,
 )
-from target.volumes.file_system import sync_parent_directory
 from target.volumes.path_errors import explain_open_error
 from target.volumes.store_access import StoreUnresponsive, access_store
 
@@ -513,11 +513,5 @@ def _replace_file(path: Path, text: str, mode: int) -> None:
         path.parent.mkdir(parents=True)
         path.parent.chmod(0o755)
 
-    new = path.with_name(f"{path.name}.new")
-    new.unlink(missing_ok=True)
-    with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode), "w", encoding="utf-8") as file:
-        file.write(text)
-        file.flush()
-        os.fsync(file.fileno())
-    new.replace(path)
-    sync_parent_directory(path)
+    with write_atomically(path, mode=mode) as file:
+        file.write(text.encode())

@@ -146,7 +146,7 @@ def test_key_of_the_wrong_length_is_rejected(tmp_path: Path) -> None:
         KeyFile.open(tmp_path / "data.img")
 
 
-@pytest.mark.parametrize("call", ["pwrite", "fsync"])
+@pytest.mark.parametrize("call", ["fsync", "link"])
 def test_crash_during_key_creation_does_not_block_the_next_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
@@ -155,12 +155,12 @@ def test_crash_during_key_creation_does_not_block_the_next_start(
     class Crash(BaseException):
         pass
 
-    def crash(*_: object) -> None:
+    def crash(*_: object, **__: object) -> None:
         raise Crash
 
     with monkeypatch.context() as patch:
         patch.setattr(os, call, crash)
-        patch.setattr(os, "unlink", lambda path: None)  # a crash skips the cleanup
+        patch.setattr(os, "unlink", lambda path, dir_fd: None)  # a crash skips the cleanup
         with pytest.raises(Crash):
             KeyFile.open(tmp_path / "data.img")
     assert len(KeyFile.open(tmp_path / "data.img").key) == 64
@@ -170,10 +170,10 @@ def test_key_created_concurrently_by_another_process_is_kept(tmp_path: Path, mon
     link = os.link
     theirs = b"t" * 64
 
-    def late(source: str, path: Path) -> None:
+    def late(source: Path, path: Path, **directories) -> None:
         path.touch(0o600)
         path.write_bytes(theirs)
-        link(source, path)
+        link(source, path, **directories)
 
     monkeypatch.setattr(os, "link", late)
     with pytest.raises(UserError, match="exists"):

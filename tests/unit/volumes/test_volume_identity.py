@@ -3,7 +3,6 @@
 import errno
 import os
 import shutil
-import tempfile
 
 import pytest
 
@@ -81,7 +80,7 @@ async def test_id_is_derived_from_the_path_if_it_cannot_be_stored(tmp_path, monk
     (tmp_path / "a.iso").write_bytes(bytes(SIZE))
     (tmp_path / "b.iso").write_bytes(bytes(SIZE))
     monkeypatch.setattr(os, "setxattr", read_only)
-    monkeypatch.setattr(tempfile, "mkstemp", read_only)
+    monkeypatch.setattr(kept, "write_atomically", read_only)
     monkeypatch.chdir(tmp_path)
     a = await identity_of(tmp_path / "a.iso", read_only=True)
     assert await identity_of("./a.iso", read_only=True) == a != await identity_of("b.iso", read_only=True)

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TypeAlias
 
 from storage_model.errors import UserError
+from storage_model.process.atomic_files import sync_parent_directory
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.backends import BackingStore, is_stalled
@@ -35,7 +36,6 @@ from target.replication.control.control import PairControl
 from target.replication.resync.data_scan import Content
 from target.volumes.block_device import is_block_device, is_missing_device
 from target.volumes.file_opening import probe_file
-from target.volumes.file_system import sync_parent_directory
 from target.volumes.file_volume import FileVolume
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
 from target.volumes.volume_identity import read_volume_id
