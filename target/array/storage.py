@@ -23,12 +23,13 @@ from target.snapshots.memory_store import MemorySideFiles
 from target.state.closed_volumes import ClosedVolumes
 from target.state.incarnations import Incarnations
 from target.state.lost_writes import LostWrites
-from target.state.metadata_store import METADATA_FILE, MetadataStore
+from target.state.metadata_store import MetadataStore
 from target.state.point_restores import PointRestores
 from target.state.reserve import fill_reserve, lending_reserve
 from target.state.sanitize_store import SanitizeStore
 from target.state.served_files import ServedFiles
 from target.state.state_directory import StateDirectory
+from target.state.stored_format import METADATA_FILE
 from target.state.verifications import Verifications
 from target.volumes.atomic_write_log import MirroredWriteLog
 from target.volumes.bitmap_file import BitmapFile, check_bitmap_file

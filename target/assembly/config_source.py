@@ -2,7 +2,8 @@
 
 import argparse
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
@@ -14,13 +15,16 @@ from storage_model.process.locations import default_state_dir, is_witness_dir
 from storage_model.shell import format_command
 from target.configuration.config import ArrayConfig, assign_default_files, check_iqn, parse_toml, read_document
 from target.configuration.derivation import Sources, derive_config, keep_closed
-from target.configuration.lun_history import LunRecord, assign_numbers
-from target.configuration.options import apply_options
+from target.configuration.lun_history import LunHistory, LunRecord, assign_numbers
+from target.configuration.options import apply_options, parse_volume_option
 from target.configuration.schema import Document, write_table
 from target.configuration.volume_files import load_volume_option
 from target.emulator.device_profiles.attachment import attach_device_profile
-from target.state.metadata_store import check_state_format
+from target.migrations.state.conversion import StateConversion, WrittenConfiguration
 from target.state.site_files import SiteFiles
+from target.state.state_directory import StateDirectory
+from target.state.stored_format import check_is_current, commit_conversion, is_current, plan_conversion
+from target.state.written_configuration import describe_configuration
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,16 +55,57 @@ class ConfigSource:
             override=partial(apply_options, options=vars(options)),
         )
 
+    def prepare(self) -> ArrayConfig:
+        """Return the configuration for a start, after converting a state directory of an earlier release.
+
+        Raises UserError. A conversion cannot be undone, so it begins only if the configuration is valid.
+        """
+        state_dir = self._find_state_dir(self.read_file())
+        if state_dir is None or is_current(Path(state_dir)):
+            return self.build()
+
+        with closing(StateDirectory(Path(state_dir))), self.preview() as (config, conversion):
+            assert conversion is not None
+            commit_conversion(conversion)
+        return config
+
+    @contextmanager
+    def preview(self) -> Iterator[tuple[ArrayConfig, StateConversion | None]]:
+        """Yield the configuration and the state directory that a start would use. Changes nothing; raises UserError."""
+        file = self.read_file()
+        if (state_dir := self._find_state_dir(file)) is None:
+            yield self.build(Sources(file)), None
+            return
+
+        with plan_conversion(Path(state_dir), partial(self._describe_written, file, state_dir)) as conversion:
+            files = SiteFiles(Path(state_dir), conversion)
+            yield self._build(self._load_sources(file, files), files), conversion
+
     def build(self, sources: Sources | None = None) -> ArrayConfig:
         """Return the configuration of ``sources``, which by default are read. Raises UserError."""
-        sources = sources or self._read_sources()
+        file = self.read_file() if sources is None else sources.file
+        state_dir = self._find_state_dir(file)
+        files = None if state_dir is None else SiteFiles(Path(state_dir))
+        if sources is None and files is not None:
+            check_is_current(files.state_dir)
+            sources = self._load_sources(file, files)
+        return self._build(sources or Sources(file), files)
+
+    def _build(self, sources: Sources, files: SiteFiles | None) -> ArrayConfig:
         state_dir = self._find_state_dir(sources.file)
         if self.volumes and state_dir is None:
             return self._apply_override(self._parse_volumes(None))
-        written = self._parse_file(sources, state_dir)
+        written = self._parse_file(sources, state_dir, () if files is None else files.read_lun_history())
         config = derive_config(written, sources.record, sources.catalog)
         config.check()
         return keep_closed(self._apply_override(config), sources.record)
+
+    def _describe_written(self, file: Document, state_dir: str) -> WrittenConfiguration:
+        config = self._parse_file(Sources(file), state_dir, ())
+        config.check()
+        spelled = [parse_volume_option(text, position).file for position, text in enumerate(self.volumes)]
+        spelled += [table.get("file") for table in file.get("volumes", [])]
+        return describe_configuration(self._apply_override(config), spelled)
 
     def _apply_override(self, written: ArrayConfig) -> ArrayConfig:
         config = self.override(written)
@@ -80,18 +125,13 @@ class ConfigSource:
                 f"{name}: {reason}", fix="give --config a TOML file, as pairvol config example prints"
             ) from None
 
-    def _read_sources(self) -> Sources:
-        file = self.read_file()
-        if (state_dir := self._find_state_dir(file)) is None:
-            return Sources(file)
-        check_state_format(Path(state_dir))
-        files = SiteFiles(Path(state_dir))
+    def _load_sources(self, file: Document, files: SiteFiles) -> Sources:
         sources = Sources(file, files.load_record(), files.load_catalog().catalog)
         if not (self.config_file or self.volumes or sources.record.setup or sources.record.volumes):
-            raise _explain_blank_array(state_dir)  # it would report that it is healthy
+            raise _explain_blank_array(str(files.state_dir))  # it would report that it is healthy
         return sources
 
-    def _parse_file(self, sources: Sources, state_dir: str | None) -> ArrayConfig:
+    def _parse_file(self, sources: Sources, state_dir: str | None, history: LunHistory) -> ArrayConfig:
         """Return the hand-written part of the configuration: ``--config``, or else ``--volume``."""
         document = deepcopy(sources.file)
         if self.volumes:
@@ -105,8 +145,7 @@ class ConfigSource:
             managed = [
                 LunRecord(name, each.settings.lun, each.ldev, None) for name, each in sources.record.volumes.items()
             ]
-            history = (*SiteFiles(Path(state_dir)).read_lun_history(), *managed)
-            document["volumes"] = assign_numbers(document.get("volumes", []), history)
+            document["volumes"] = assign_numbers(document.get("volumes", []), (*history, *managed))
 
         credentials = os.environ.get("CREDENTIALS_DIRECTORY")
         source = self.config_file or ("command line" if self.volumes else str(state_dir))

@@ -171,8 +171,8 @@ def serve(options: argparse.Namespace) -> int:
         status = OK
         try:
             source = ConfigSource.from_options(options)
-            config = source.build()
             configure_logging(options.log_level, always=trace_output.log)
+            config = source.prepare()
             _raise_descriptor_limit()
             with asyncio.Runner(loop_factory=new_event_loop) as runner:
                 runner.run(_serve(source, config, parse_fault_control(options, config.allow_faults)))

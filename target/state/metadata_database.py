@@ -41,6 +41,13 @@ _RECOVERY_HINT = (
 )
 
 
+def describe_unusable(path: Path | None, error: Exception) -> UserError:
+    """Build the error for an unusable database, with recovery advice only if the database is corrupt."""
+    damaged = isinstance(error, sqlite3.DatabaseError) and not isinstance(error, sqlite3.OperationalError)
+    fix = _RECOVERY_HINT if damaged else ""
+    return UserError(f"{path}: cannot be used as the array's metadata: {error}", fix=fix)
+
+
 @dataclass(slots=True)
 class _Write(Generic[Statement]):
     statements: Sequence[Statement]
@@ -110,7 +117,7 @@ class MetadataDatabase:
                 path.touch(mode=0o600)
             self.connection = sqlite3.connect(":memory:" if path is None else path, check_same_thread=False)
         except (sqlite3.Error, OSError) as error:
-            raise self._unusable_error(error) from None
+            raise describe_unusable(self._path, error) from None
 
         self._reader = self.connection
         """The connection for queries. With a write-ahead log, they need not wait for the sync of a transaction."""
@@ -128,7 +135,7 @@ class MetadataDatabase:
                 self._reserve_space()
                 self._reader = sqlite3.connect(path, check_same_thread=False)
         except sqlite3.Error as error:
-            raise self._unusable_error(error) from None
+            raise describe_unusable(self._path, error) from None
 
     def _reserve_space(self) -> None:
         """Allocate space for later transactions, so that they succeed after a thin volume has filled the file system.
@@ -145,12 +152,6 @@ class MetadataDatabase:
         except sqlite3.OperationalError as error:
             log.warning("%s: cannot reserve space: %s; free some space and restart the array", self._path, error)
 
-    def _unusable_error(self, error: Exception) -> UserError:
-        """Build the error for an unusable database, with recovery advice only if the database is corrupt."""
-        damaged = isinstance(error, sqlite3.DatabaseError) and not isinstance(error, sqlite3.OperationalError)
-        fix = _RECOVERY_HINT if damaged else ""
-        return UserError(f"{self._path}: cannot be used as the array's metadata: {error}", fix=fix)
-
     def unreadable_error(self, what: str, error: Exception) -> UserError:
         """Build the error for the record ``what``, which cannot be decoded."""
         where = "" if self._path is None else f"{self._path}: "
@@ -162,7 +163,7 @@ class MetadataDatabase:
             with self._transaction_lock if self._reader is self.connection else nullcontext():
                 return self._reader.execute(query, values).fetchall()
         except sqlite3.Error as error:
-            raise self._unusable_error(error) from None
+            raise describe_unusable(self._path, error) from None
 
     def fetch_one(self, query: str, *values: object) -> Any:
         """Like :meth:`fetch_all`, but return the first row, or None."""
@@ -173,7 +174,7 @@ class MetadataDatabase:
         try:
             self._commit([(statement, values)])
         except sqlite3.Error as error:
-            raise self._unusable_error(error) from None
+            raise describe_unusable(self._path, error) from None
 
     async def execute(self, what: str, statement: str, values: tuple[object, ...]) -> None:
         """Like :meth:`execute_all`, for one statement."""

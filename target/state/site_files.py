@@ -15,6 +15,7 @@ from storage_model.process.locations import SECRETS_DIRECTORY, SITE_RECORD_FILE
 from target.catalog.versions import CatalogVersion
 from target.configuration.lun_history import LunHistory
 from target.configuration.site_record import SiteRecord
+from target.migrations.state.conversion import StateConversion
 from target.state.reserve import fill_reserve, write_with_reserve
 
 CATALOG_FILE = "catalog.json"
@@ -28,11 +29,13 @@ _StoredT = TypeVar("_StoredT", bound=Stored)
 class SiteFiles:
     """The generated files of ``state_dir``. Methods block, and raise UserError.
 
-    Each file is replaced atomically and durably, on a full disk too.
+    Each file is replaced atomically and durably, on a full disk too. With a ``conversion`` that is not committed, reads
+    return the files as it would leave them.
     """
 
-    def __init__(self, state_dir: Path) -> None:
+    def __init__(self, state_dir: Path, conversion: StateConversion | None = None) -> None:
         self.state_dir = state_dir
+        self._conversion = conversion
 
     def load_record(self) -> SiteRecord:
         """Return the site record, which is empty before the first command."""
@@ -58,9 +61,12 @@ class SiteFiles:
 
     def read_secret(self, name: str) -> bytes | None:
         """Return the contents of a file in ``secrets``, or None if it does not exist."""
-        path = self.state_dir / SECRETS_DIRECTORY / name
+        return self._read(f"{SECRETS_DIRECTORY}/{name}")
+
+    def _read(self, name: str) -> bytes | None:
+        path = self.state_dir / name
         try:
-            return path.read_bytes()
+            return path.read_bytes() if self._conversion is None else self._conversion.read(name)
         except (FileNotFoundError, NotADirectoryError):
             return None
         except OSError as error:
@@ -72,17 +78,12 @@ class SiteFiles:
 
     def read_lun_history(self) -> LunHistory:
         """Return the stored LUN history, which is empty in a new state directory."""
-        path = self.state_dir / LUN_HISTORY_FILE
+        data = self._read(LUN_HISTORY_FILE)
         try:
-            return decode_json(LunHistory, path.read_bytes())
-        except (FileNotFoundError, NotADirectoryError):
-            return ()
-        except OSError as error:
-            raise UserError(f"{path}: {error.strerror}", fix=fix_for_file(error)) from None
+            return () if data is None else decode_json(LunHistory, data)
         except ValueError:
-            raise UserError(
-                f"{path}: damaged", fix="set lun for each configured volume, and delete this file"
-            ) from None
+            fix = "set lun for each configured volume, and delete this file"
+            raise UserError(f"{self.state_dir / LUN_HISTORY_FILE}: damaged", fix=fix) from None
 
     def write_lun_history(self, history: LunHistory) -> None:
         self._replace_file(self.state_dir, LUN_HISTORY_FILE, encode_json(history))

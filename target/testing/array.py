@@ -75,7 +75,7 @@ class IscsiArray:
         """The ``host:port`` of the first port."""
 
     async def _start(self) -> None:
-        assembly = running_array(self._source, self._source.build(), self._testbed, should_wait_for_ports=False)
+        assembly = running_array(self._source, self._source.prepare(), self._testbed, should_wait_for_ports=False)
         self._running = await self._services.enter_async_context(assembly)
 
     async def _stop(self) -> None:

@@ -29,14 +29,14 @@ from target.backup.model import records
 from target.ceph.record import FORMAT_VERSION
 from target.configuration.schema import Table
 from target.management.services.api.openapi import encode_openapi
+from target.migrations.state.steps import STATE_CHAIN
 from target.replication.witness import key_file
-from target.state.metadata_store import get_state_format
 from target.testing.harness.processes import ROOT
 from tests.upgrade.api_format import describe_api
 from tests.upgrade.fact import Fact
 
 NUMBERS = {
-    "state": get_state_format(),
+    "state": STATE_CHAIN.latest,
     "link": max(VERSIONS),
     "witness": key_file.FORMAT_VERSION,
     "ceph": FORMAT_VERSION,
@@ -53,6 +53,7 @@ The changelog must announce each.
 _AREAS = {
     r"storage_model\.formats(\.Request)?$": ("link",),
     r"target\.command_line": (),
+    r"target\.migrations": (),  # formats of the past
     r"target\.volumes\.allocation": (),  # structures of the kernel
     r"storage_model\.(standards|options\.(?!token)|formats)|target\.(cli|iscsi|runtime|testing|scsi\.(?!unit))": (),
     r"target\.ceph": ("ceph",),

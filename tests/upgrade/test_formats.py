@@ -9,7 +9,6 @@ from storage_model.formats import Message, Stored, Uint16
 from storage_model.protocol.hello_frames import VERSIONS
 from target.backup.model.policy import Policy
 from target.backup.model.records import DamageRecord, Manifest
-from target.state import metadata_store
 from tests.upgrade.fact import Fact
 from tests.upgrade.formats import (
     DELIBERATE_BREAKS,
@@ -23,7 +22,7 @@ from tests.upgrade.freeze import check_numbers, is_frozen, record_formats
 from tests.upgrade.frozen import PREVIOUS_VERSION, SUPPORTED_VERSIONS, FrozenVersion
 
 STEPS = {
-    "state": "append the migration to _MIGRATIONS in target/state/metadata_store.py",
+    "state": "add a step to STATE_CHAIN in target/migrations/state/steps.py",
     "link": "append a number to VERSIONS in storage_model/protocol/hello_frames.py, and keep speaking the previous one",
     "witness": "raise FORMAT_VERSION in target/replication/witness/key_file.py, and keep reading the previous files",
     "ceph": "raise FORMAT_VERSION in target/ceph/record.py, and keep reading the previous record",
@@ -40,9 +39,8 @@ def test_format_number_is_at_most_one_step_from_the_previous_release(area: str) 
     assert steps in (0, 1), "all changes of one release share one step"
 
 
-def test_oldest_supported_formats_are_those_of_the_previous_release() -> None:
+def test_oldest_link_protocol_is_that_of_the_previous_release() -> None:
     assert PREVIOUS_VERSION.numbers["link"] == min(VERSIONS)
-    assert PREVIOUS_VERSION.numbers["state"] == metadata_store._OLDEST_SCHEMA
 
 
 @pytest.mark.parametrize("version", SUPPORTED_VERSIONS, ids=str)

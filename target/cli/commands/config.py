@@ -68,9 +68,9 @@ def _check(args: argparse.Namespace) -> int:
     if not (args.config or args.volume):
         args.state_dir = select_state_dir(args)
 
-    config = ConfigSource.from_options(args).build()
-    parse_fault_control(args, config.allow_faults)
-    asyncio.run(check_start(config))
+    with ConfigSource.from_options(args).preview() as (config, state):
+        parse_fault_control(args, config.allow_faults)
+        asyncio.run(check_start(config, state))
     print(f"{config.source}: configuration is valid")
     return OK
 

@@ -22,8 +22,8 @@ from target.configuration.derivation import WEB_PASSWORD
 from target.configuration.site_record import Setup
 from target.network.tls import create_context
 from target.replication.link.tls import names_array
-from target.state.metadata_store import check_state_format
 from target.state.site_files import SiteFiles
+from target.state.stored_format import check_is_current
 
 MAX_TOKENS = 8
 """The number of issued tokens that are remembered. Issuing one more invalidates the oldest."""
@@ -115,7 +115,7 @@ class SiteDirectory(SiteFiles):
     @contextmanager
     def try_lock(self) -> Iterator[bool]:
         """Create the directory, and keep an array from starting on it. Yield False if one is running already."""
-        check_state_format(self.state_dir)
+        check_is_current(self.state_dir)
         try:
             self.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
             lock = os.open(self.state_dir / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)

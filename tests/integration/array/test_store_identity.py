@@ -17,11 +17,11 @@ from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from target.api.site_facts import CauseKind
 from target.array.array import Array
-from target.cli.check import check_start
 from target.volumes.volume_identity import generate_volume_id, read_volume_id, write_volume_id
 from tests.support.array_process import running_array
 from tests.support.array_reload import reload_array
 from tests.support.config_sections import PairSpec
+from tests.support.configuration import check_configuration
 from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.loop_device import AttachLoop
 from tests.support.management import local_cli, manage
@@ -64,7 +64,7 @@ async def test_copied_files_keep_wwids_and_snapshots(tmp_path: Path, volume: str
         wwids = [unit.identity for unit in array.units.values()]
     for name in ("v.img", "other.img"):
         copy_without_attributes(tmp_path / name, keeps_mtime=keeps_mtime)
-    await check_start(make_config(tmp_path, volume + OTHER))
+    await check_configuration(make_config(tmp_path, volume + OTHER))
     assert read_volume_id(tmp_path / "v.img") is None
     async with running(tmp_path, volume + OTHER) as array:
         assert [unit.identity for unit in array.units.values()] == wwids and await read_snapshot(array, number) == OLD

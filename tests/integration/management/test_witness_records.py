@@ -13,7 +13,8 @@ from storage_model.protocol.pair_status import StatusFlag
 from target.api.health_report import Kind
 from target.configuration.witness import parse_witness
 from target.replication.witness.etcd import Etcd
-from target.state.metadata_store import METADATA_FILE, MetadataStore
+from target.state.metadata_store import MetadataStore
+from target.state.stored_format import METADATA_FILE
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import write_cdb
 from tests.support.credentials import can_read, list_credentials

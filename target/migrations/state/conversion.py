@@ -1,0 +1,125 @@
+"""A state directory while its migrations run: a copy of its database, and the changes planned for its files. [IO]"""
+
+import json
+import os
+import sqlite3
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any, NamedTuple, TypeAlias
+
+JsonObject: TypeAlias = dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class WrittenVolume:
+    """A volume of the configuration file or of ``--volume``."""
+
+    name: str
+    file: str
+    """The file as the user has spelled it, or ""."""
+    path: Path | None
+    """The file that this release would open."""
+    volume_id: str
+    """The ID of that file, or "" if there is no file."""
+    pair: str
+    """The name of its pair, or ""."""
+    pair_parameters: JsonObject
+    """The keys block_length, physical, provisioning, quorum, group and peer_serial, if it has a pair."""
+
+
+@dataclass(frozen=True, slots=True)
+class WrittenConfiguration:
+    """The facts that the oldest format left to the configuration. ``iqn`` is "" if the user has given none."""
+
+    iqn: str
+    volumes: tuple[WrittenVolume, ...]
+
+
+class FileChange(NamedTuple):
+    """The creation or replacement of the file ``name`` with ``data``, its move to ``new_name``, or else its removal."""
+
+    name: str
+    data: bytes | None = None
+    new_name: str | None = None
+
+
+class StateConversion:
+    """The state directory ``path`` as the steps so far have left it. Nothing on the disk changes.
+
+    ``database`` is in memory. A file's name is relative to ``path``, or absolute. Methods block, and raise OSError.
+    """
+
+    def __init__(
+        self, path: Path, database: sqlite3.Connection, read_configuration: Callable[[], WrittenConfiguration]
+    ) -> None:
+        self.path = path
+        self.database = database
+        self.changes: list[FileChange] = []
+        self._read_configuration = read_configuration
+        self._contents: dict[str, bytes | Path | None] = {}
+        """The new data of each changed name, or the file on the disk that has it, or None if it is gone."""
+
+    @cached_property
+    def configuration(self) -> WrittenConfiguration:
+        """The hand-written configuration. Raises UserError."""
+        return self._read_configuration()
+
+    def read(self, name: str) -> bytes | None:
+        """Return the data of a file, or None if it does not exist."""
+        content = self._contents.get(name, self.path / name)
+        try:
+            return content.read_bytes() if isinstance(content, Path) else content
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+
+    def list(self, directory: str) -> list[str]:
+        """Return the sorted names of the entries of ``directory``, without the directory. A missing one is empty."""
+        entries = set()
+        with suppress(FileNotFoundError, NotADirectoryError):
+            entries.update(os.listdir(self.path / directory))
+        changed = {os.path.basename(name): name for name in self._contents if os.path.dirname(name) == directory}
+        removed = {entry for entry, name in changed.items() if self._contents[name] is None}
+        return sorted((entries | changed.keys()) - removed)
+
+    def write(self, name: str, data: bytes) -> None:
+        self.apply(FileChange(name, data))
+
+    def delete(self, name: str) -> None:
+        """Remove a file, or a directory whose entries have been removed."""
+        self.apply(FileChange(name))
+
+    def rename(self, name: str, new_name: str) -> None:
+        """Move a file within its file system."""
+        self.apply(FileChange(name, new_name=new_name))
+
+    def apply(self, change: FileChange) -> None:
+        self.changes.append(change)
+        if change.new_name is not None:
+            self._contents[change.new_name] = self._contents.get(change.name, self.path / change.name)
+        self._contents[change.name] = change.data
+
+    def has_table(self, table: str) -> bool:
+        """Return False for a table that is newer than the database. The array creates those after the conversion."""
+        return self.database.execute("SELECT 1 FROM sqlite_master WHERE name = ?", (table,)).fetchone() is not None
+
+    def convert_column(self, table: str, column: str, convert: Callable[[Any], object]) -> None:
+        """Replace each JSON value in a column, if the table exists, with the result of ``convert``."""
+        if not self.has_table(table):
+            return
+        query = f"SELECT rowid, {column} FROM {table} WHERE {column} IS NOT NULL"  # noqa: S608 - constants of a step
+        update = f"UPDATE {table} SET {column} = ? WHERE rowid = ?"  # noqa: S608
+        for row, text in self.database.execute(query).fetchall():
+            self.database.execute(update, (encode(convert(json.loads(text))), row))
+
+
+def encode(value: object) -> str:
+    """Return ``value`` as the JSON of a record."""
+    return json.dumps(value, separators=(",", ":"))
+
+
+def rename_keys(record: JsonObject, **new_names: str | None) -> JsonObject:
+    """Return ``record`` with the given keys renamed, and without those whose new name is None."""
+    return {name: value for key, value in record.items() if (name := new_names.get(key, key)) is not None}
