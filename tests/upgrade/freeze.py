@@ -46,7 +46,7 @@ from tests.upgrade.frozen import (
 )
 from tests.upgrade.frozen_backups import populate_backups, source_and_vault
 
-_TAR_OPTIONS = "--create", "--gzip", "--sparse", "--sort=name", "--owner=0", "--group=0", "--numeric-owner"
+TAR_OPTIONS = "--create", "--gzip", "--sparse", "--sort=name", "--owner=0", "--group=0", "--numeric-owner"
 
 
 @contextmanager
@@ -125,7 +125,7 @@ async def _freeze(version: FrozenVersion, scratch: Path) -> None:
         with _generating_test_keys():
             await _set_up(sites)
         expected = await _populate(sites)
-    run_tar(scratch, *_TAR_OPTIONS, "--file", version.state, "berlin", "paris", "witness")
+    run_tar(scratch, *TAR_OPTIONS, "--file", version.state, "berlin", "paris", "witness")
     version.expectations.write_text(msgspec.json.format(expected.encode(), indent=0) + "\n")
     record_formats(version)
     await _freeze_backups(version, scratch)
@@ -135,7 +135,7 @@ async def _freeze_backups(version: FrozenVersion, scratch: Path) -> None:
     async with source_and_vault(scratch) as (rome, oslo):
         with _generating_test_keys():
             await populate_backups(rome, oslo)
-    run_tar(scratch, *_TAR_OPTIONS, "--file", version.backups, "rome", "oslo")
+    run_tar(scratch, *TAR_OPTIONS, "--file", version.backups, "rome", "oslo")
 
 
 def is_frozen(version: FrozenVersion) -> bool:

@@ -32,6 +32,8 @@ ACTIVE_ACTIVE = 0
 ACTIVE_PASSIVE = 1
 QUORUM = 2
 """The LUNs of the volumes ``aa``, ``ap`` and, since state format 8, ``quorum``."""
+LOCAL = 3
+"""The LUN of the volume ``local`` at berlin, which only the releases with drop-ins have."""
 CHAP_HOST = "iqn.2026-11.org.example:backup"
 CHAP_SECRET = "test-only-chap-secret"
 CHAP = ChapCredentials("backup", Secret(CHAP_SECRET.encode()))
@@ -57,6 +59,9 @@ class Expected(Stored, frozen=True):
     snapshot: list[str]
     dirty_bytes: int
     """The amount that the split volume ``ap`` has yet to copy."""
+    chap_user: str = CHAP.user
+    is_witness_insecure: bool = False
+    """True if the sites reach the witness without TLS, because the release had no other built-in witness."""
 
 
 @dataclass(frozen=True)
@@ -121,6 +126,9 @@ class _StoredWitness(WitnessProcess):
         self.port = WITNESS_PORT
         self._command = [sys.executable, "-m", "target", "witness", "serve", f"--state-dir={self.state}"]
 
+    def disable_tls(self) -> None:
+        self._command += "--insecure", "--address=127.0.0.1", f"--port={self.port}"
+
     async def stop(self) -> None:
         if self._process is not None:
             await self._process.end(TIMEOUT_SECONDS)
@@ -158,6 +166,8 @@ class UpgradeSites(ManagedSites):
         """Put the state directories of ``version`` in place."""
         run_tar(self.directory, "--extract", "--no-same-owner", "--file", version.state)
         expected = version.load_expected()
+        if expected.is_witness_insecure:
+            self.witness.disable_tls()
         for site in self.both:
             site.settings["iqn"] = expected.targets[site.site]
         return expected

@@ -12,6 +12,8 @@ from tests.support.managed_sites import TIMEOUT_SECONDS
 from tests.upgrade.frozen import run_tar
 
 COMMITS = {
+    "2026-12-26": "cbd7a3f021aff928077b00a68bc35716a7d065fe",
+    "2026-12-29": "696e227f5b1f430cab8a800696a2fb0677cf03a2",
     "0.2.0": "fcb3caee9b68b60c6df607ead3edac9f0451a433",
     "0.3.0": "336302908156189e01175cccff883d96d546fe31",
     "0.4.0": "916f36d76c5494926e876672c47d8388402aea17",

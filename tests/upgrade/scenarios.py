@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+from dataclasses import replace
 from pathlib import Path
 
 from initiator_shim.initiator.logical_units import report_luns
@@ -53,7 +54,8 @@ async def check_state_is_served(sites: UpgradeSites, expected: Expected) -> None
     for lun, view in expected.volumes["paris"].items():
         assert await sites.observe(paris, lun) == view
 
-    session = await IscsiSession.connect(*paris.address, paris.iqn, CHAP_HOST, chap=CHAP)
+    chap = replace(CHAP, user=expected.chap_user)
+    session = await IscsiSession.connect(*paris.address, paris.iqn, CHAP_HOST, chap=chap)
     assert await report_luns(session, 10) == [ACTIVE_PASSIVE]
     await session.logout()
     other = Host("other")
