@@ -2,8 +2,8 @@
 
 The owner's ``QUORUM_DEFENCE_SECONDS`` then run from this command, and not only from a later reset.
 
-The mark is in the fields for extents, which are ignored unless the EXTENT bit is set (SCSI-2 9.2.12). Any other LU,
-and an array of 0.5.0, thus executes an ordinary RESERVE(6). Those would reject a vendor-specific bit of CONTROL.
+The mark is in the fields for extents, which are ignored unless the EXTENT bit is set (SCSI-2 9.2.12). Any other LU
+thus executes an ordinary RESERVE(6). It would reject a vendor-specific bit of CONTROL.
 """
 
 from typing import Final

@@ -225,7 +225,7 @@ class Upload:
         try:
             if pairs:
                 await self.peer.follow(FollowRequest(transfer, tuple(pairs)))
-        except UserError as error:  # it may be down, or have an older version
+        except UserError as error:  # it may be down
             log.debug("backup %s: the peer does not follow this transfer: %s", self.name, error)
             return []
         return pairs

@@ -10,7 +10,6 @@ import pytest
 from initiator_shim.named_commands import build_command
 from storage_model.errors import CheckCondition
 from storage_model.pair.states import PairState, PairVerb
-from storage_model.protocol.hello_frames import EARLY_FLUSH_VERSION
 from storage_model.protocol.link_frames import FlushFlag, Frame, FrameType
 from storage_model.protocol.pair_json import pair_as_json
 from storage_model.protocol.pair_status import PairStatus
@@ -125,13 +124,6 @@ async def test_no_write_waits_for_a_wrong_guess(pair: Pair) -> None:
     for lba in (LBA, LBA, 7):
         assert await asyncio.wait_for(write(pair.a, lba, "new"), 0.001)
     assert len(pair.b.disk.volume.held("flush")) == 1
-
-
-async def test_previous_release_gets_only_ordinary_flushes(pair: Pair) -> None:
-    list_flushes(pair)
-    with patch.object(pair.a.array.link, "version", EARLY_FLUSH_VERSION - 1):
-        await commit(pair.a, times=2)
-    assert list_flushes(pair) == [FlushFlag.NONE] * 2
 
 
 # Rule 1: an early flush follows all earlier writes.
