@@ -141,15 +141,7 @@ async def execute_at_site(
             await _require_at_peer(context, site, request)
 
     await context.present(await site.run(plan, request))
-    try:
-        return await report_while(context, site.run(work, request), lambda: line)
-    except UserError as error:
-        if site is context or error.code is not ErrorCode.CANCELLED:
-            raise
-
-    # Release 0.5.0 refuses the step with that code unless it is locked.
-    async with context.both_sites() as peer:
-        return await report_while(context, peer.run(work, request), lambda: line)
+    return await report_while(context, site.run(work, request), lambda: line)
 
 
 async def has_snapshot(site: Site, name: str, snapshot: str) -> bool:
