@@ -3,7 +3,6 @@
 import shutil
 
 from storage_model.process.version import PREVIOUS_RELEASE, RELEASE
-from tests.support.health_waits import wait_for_output
 from tests.system.clusters.quorum_cluster import Node, QuorumCluster
 from tests.upgrade.history import export_release
 
@@ -44,12 +43,6 @@ async def _install_from(node: Node, source: str, release: str) -> None:
 
 
 async def upgrade_each_site(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
-    await cluster.follow("Upgrade each site", as_node1=standby)
-
-    # As the page says, the differing versions are the only finding between the two sites' upgrades.
-    only_versions = (
-        r"\AAT RISK: \w+: runs .*\n.*upgrade \w+, because.*\n +Quorum disk quorum: in sync, protected.*\s*\Z"
-    )
-    await wait_for_output(lambda: cluster.sites.run(owner.site, "health"), only_versions, status=1)
-
-    await cluster.follow("Upgrade each site", as_node1=owner)
+    for node in (standby, owner):
+        await cluster.until_whole()
+        await cluster.follow("Upgrade each site", as_node1=node)
