@@ -1,6 +1,6 @@
 """One challenge of an owner that renews every second, with one fault at a chosen moment, in virtual time.
 
-The nodes act like the resource agent, or like that of 0.5.0, to whose plain RESERVE the arrays apply the old rules.
+The nodes act like the resource agent, or like another client, whose plain RESERVE never leads to an early arming.
 """
 
 import asyncio

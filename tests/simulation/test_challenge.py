@@ -1,4 +1,4 @@
-"""A fault at each step of a paced renewal and of an early arming. The reference is the same run with the old agent."""
+"""A fault at each step of a paced renewal and of an early arming. The reference is that run with plain renewals."""
 
 from collections.abc import Iterator, Sequence
 from itertools import cycle, product
@@ -49,7 +49,7 @@ def test_live_owner_keeps_the_disk_if_a_plain_one_does(mishap: Mishap, seconds: 
 @pytest.mark.slow
 @pytest.mark.parametrize(("mishap", "seconds"), LOSSES_OF_THE_ARRAY)
 def test_loss_of_the_owners_array_is_no_silence(mishap: Mishap, seconds: float) -> None:
-    """A takeover leaves the disk without an owner. Either node can win that race, also with the old agent."""
+    """A takeover leaves the disk without an owner. Either node can win that race, also with plain renewals."""
     for case in list_cases(mishap, seconds):
         assert not run_challenge(case, is_paced=True).is_armed_early, case
 

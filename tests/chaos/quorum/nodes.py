@@ -61,7 +61,7 @@ class ChaosCluster:
     patience: float = RENEWAL_TIMEOUT_SECONDS
     """The time without any renewal after which standby nodes reset the quorum disk. 0 is a lost heartbeat."""
     paced_share: float = 1.0
-    """The probability that a node, from its boot on, sends paced renewals. The others act like the agent of 0.5.0."""
+    """The probability that a node, from its boot on, sends paced renewals. The others send a plain RESERVE."""
     arming_poll_seconds: float = _POLL_SECONDS
     is_enabled: asyncio.Event = field(default_factory=asyncio.Event)
     nodes: dict[str, "Node"] = field(default_factory=dict)
