@@ -1,7 +1,7 @@
-"""The paced renewal and the challenger's status poll work with the arrays, shims and agents of 0.5.0.
+"""The paced renewal and the challenger's status poll work with the arrays and shims of the previous release.
 
-An owner falls silent, and a node at the other site challenges it. Only the version of the owner's array and the kind of
-its renewal decide whether the challenger must wait.
+An owner falls silent, and a node at the other site challenges it. Only the kind of its renewal decides whether the
+challenger must wait.
 """
 
 import asyncio
@@ -130,25 +130,19 @@ async def running_cluster(directory: Path, *, berlin: Path, paris: Path, shims: 
     assert not [log for log in directory.glob("*.log") if "Traceback" in log.read_text()]
 
 
-def renew_as_old_agent(quorum: DiskPath) -> None:
+def renew_plainly(quorum: DiskPath) -> None:
     quorum.execute(RESERVE_6)
 
 
-async def test_paced_owner_has_the_full_time_at_old_arrays(tmp_path: Path, previous_code: Path) -> None:
-    async with running_cluster(tmp_path, berlin=previous_code, paris=previous_code, shims=previous_code) as cluster:
-        assert await cluster.replace_owner("berlin", "paris", ownership.renew) >= QUORUM_DEFENCE_SECONDS
-
-
-async def test_old_agent_has_the_full_time_at_new_arrays(tmp_path: Path, previous_code: Path) -> None:
-    async with running_cluster(tmp_path, berlin=ROOT, paris=ROOT, shims=previous_code) as cluster:
-        assert await cluster.replace_owner("berlin", "paris", renew_as_old_agent) >= QUORUM_DEFENCE_SECONDS
-
-
 @pytest.mark.parametrize("shims", ["old", "new"])
-async def test_silence_counts_only_at_the_new_one_of_mixed_arrays(
-    tmp_path: Path, previous_code: Path, shims: str
-) -> None:
+async def test_silence_counts_at_both_of_mixed_arrays(tmp_path: Path, previous_code: Path, shims: str) -> None:
     shim_code = previous_code if shims == "old" else ROOT
     async with running_cluster(tmp_path, berlin=ROOT, paris=previous_code, shims=shim_code) as cluster:
         assert await cluster.replace_owner("berlin", "paris", ownership.renew) < QUORUM_DEFENCE_SECONDS
-        assert await cluster.replace_owner("paris", "berlin", ownership.renew) >= QUORUM_DEFENCE_SECONDS
+        assert await cluster.replace_owner("paris", "berlin", ownership.renew) < QUORUM_DEFENCE_SECONDS
+
+
+async def test_plain_renewal_has_the_full_time_at_both_of_mixed_arrays(tmp_path: Path, previous_code: Path) -> None:
+    async with running_cluster(tmp_path, berlin=ROOT, paris=previous_code, shims=previous_code) as cluster:
+        assert await cluster.replace_owner("berlin", "paris", renew_plainly) >= QUORUM_DEFENCE_SECONDS
+        assert await cluster.replace_owner("paris", "berlin", renew_plainly) >= QUORUM_DEFENCE_SECONDS
