@@ -38,7 +38,7 @@ class Command(ABC):
     translate: Callable[[list[str]], list[str]] = list
     """Rewrites the arguments that argparse cannot parse, such as CCI's ``-fcx``."""
     replaced_options: Mapping[str, str] = field(default_factory=dict)
-    """The advice for each option that the command once had or a related one has, and for ``SURPLUS_WORD``."""
+    """The advice for each option that users may expect from a related command, and for ``SURPLUS_WORD``."""
 
     @abstractmethod
     def declare(self, parser: argparse.ArgumentParser) -> None:

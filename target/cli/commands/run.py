@@ -296,6 +296,6 @@ COMMANDS = [
         _add_arguments,
         epilog=_EPILOG,
         translate=_mark_command,
-        replaced_options={**VOLUME_SETTING_ADVICE, "--check": "pairvol config check"},
+        replaced_options=VOLUME_SETTING_ADVICE,
     )
 ]

@@ -89,9 +89,7 @@ COMMANDS = [
         epilog=_EPILOG,
         replaced_options={
             **VOLUME_SETTING_ADVICE,
-            "--check": "pairvol config check",
             "--dry-run": "pairvol config check",
-            "--example": "pairvol config example",
             SURPLUS_WORD: "--volume SIZE or --config FILE",
         },
     )

@@ -49,7 +49,7 @@ from target.runtime.output.blocks import Output, Paragraph, Table
 from target.volumes.block_device import find_stable_path
 
 _MODES = "--active-active, --active-passive or --local"
-_REPLACED_OPTIONS = {"--mode": _MODES}
+_MODE_ADVICE = {"--mode": _MODES}
 _SIZE_ADVICE = {SURPLUS_WORD: "one name, and then the size as one word, such as 64M"}
 _TEST_SETTING_ADVICE = {
     f"--{name}": f"the setting {name} of pairvol serve --volume, or of a [[volumes]] section"
@@ -60,7 +60,6 @@ _ENCRYPTION_ADVICE = {"--encrypted": "--file, with a store on an encrypted devic
 _IDENTITY_ADVICE = dict.fromkeys(
     ("--vendor", "--product", "--serial"), "--identity for a migrated disk, or pairvol serve --volume for a test disk"
 )
-_IMPORT_ADVICE = {"--from": "qemu-img convert to copy the image to a raw file, and then --file (see importing.md)"}
 _ADD_EPILOG = """\
 --quorum, --auto-failover and --fence need two sites, and imply --active-passive unless you give another mode.
 A volume without a mode takes that of an existing --group. Otherwise a single site adds a local volume, and joined sites
@@ -408,12 +407,7 @@ COMMANDS = [
         lambda args: Call(VOLUME_ADD, partial(_format_added, args), _build_add_request, _get_exit_status),
         _add_arguments,
         epilog=_ADD_EPILOG,
-        replaced_options=_REPLACED_OPTIONS
-        | _SIZE_ADVICE
-        | _TEST_SETTING_ADVICE
-        | _ENCRYPTION_ADVICE
-        | _IDENTITY_ADVICE
-        | _IMPORT_ADVICE,
+        replaced_options=_MODE_ADVICE | _SIZE_ADVICE | _TEST_SETTING_ADVICE | _ENCRYPTION_ADVICE | _IDENTITY_ADVICE,
     ),
     array_command(VOLUME_LIST, "list the volumes of this site", _format_list, _add_list_arguments, sites=SiteRule.ANY),
     array_command(
@@ -424,7 +418,7 @@ COMMANDS = [
         _build_set_request,
         exit_status=_get_exit_status,
         epilog=_SET_EPILOG,
-        replaced_options=_REPLACED_OPTIONS | {SURPLUS_WORD: _MODES},
+        replaced_options=_MODE_ADVICE | {SURPLUS_WORD: _MODES},
     ),
     array_command(
         VOLUME_GROW,

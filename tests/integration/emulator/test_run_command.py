@@ -116,7 +116,7 @@ def test_control_interface_is_reached_despite_a_proxy(monkeypatch: pytest.Monkey
         (["true"], 2, "give the command after --"),
         (["--", ""], 2, "give the command after --"),
         (["--volume", "big", "--", "true"], 2, "'big' is not a size"),
-        (["--check", "--", "true"], 2, "use pairvol config check"),
+        (["--size", "1G", "--", "true"], 2, "use --volume SIZE"),
         (["--two-sites", "--state-dir", "x", "--", "true"], 2, "--state-dir cannot be combined with --two-sites"),
         (["--two-sites", "--volume", "1G,full", "--", "true"], 2, "give only its size"),
         (["--trace", "cbd", "--", "true"], 2, "must be cdb"),

@@ -145,8 +145,7 @@ async def test_array_starts_after_a_stop_during_the_addition_of_an_unusable_stor
     assert "volume new (LUN 1) is offline" in arrays.a.log
 
 
-async def test_request_for_an_import_is_refused_and_adds_no_empty_volume(arrays: HandWrittenSites) -> None:
-    """A client of release 0.5.0 can send ``image``."""
+async def test_request_with_an_unknown_argument_is_refused_and_adds_no_volume(arrays: HandWrittenSites) -> None:
     with pytest.raises(UserError, match="unknown field `image`"):
         await add(arrays.a, "vm", "1M", mode="local", image="/srv/vm.qcow2")
     assert not await list_usage(arrays.a)

@@ -28,7 +28,7 @@ from target.cli.table import NOUNS, WORDS, load_commands
         ("-a DIR list", "; use pairvol volume list or "),
         ("backup --dry-run", "unknown command 'backup'; pairvol backup has "),
         ("--volume 1G", "no command is given; to start an array, use pairvol serve"),
-        ("serve --check", "--check: use pairvol config check"),
+        ("serve --dry-run", "--dry-run: use pairvol config check"),
         ("pair resync db --good p", "--good: use --from SITE"),
         ("pair split db -rw", "-rw: use --writable"),
         ("pair takeover db --force --yes-i-know db", ": use --accept"),

@@ -66,7 +66,6 @@ def test_options_may_stand_between_arguments(line: str, expected: dict[str, obje
         ("volume remove db --erase=false", "only if you want its effect"),
         ("volume add db -1G", "; give the total size"),
         ("volume add db 1G --local --active-active", "; give only one of them"),
-        ("volume add vm --from vm.qcow2", "use qemu-img convert to copy the image to a raw file, and then --file"),
         ("volume list --zebra", "unknown option --zebra; pairvol volume list has --json, --array, "),
         ("snapshot schedule db --keep 7d --keep 4w", "give all rules in one list"),
         ("init rome --address 192.0.2.1 --address 198.51.100.1", "--address is given twice; it takes one value"),
