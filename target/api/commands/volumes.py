@@ -49,8 +49,6 @@ class VolumeAddRequest(SettingsRequest, frozen=True):
     """The WWID that the data in ``file`` had at another target, as ``multipath -ll`` shows it."""
     identity: str | None = None
     """In place of ``wwid``, the disk's whole identity, as the CLI encodes it from the file of ``--identity``."""
-    inherit_mode: bool = False
-    """True to take the mode of ``group`` in place of ``mode``, if that group exists and is replicated."""
 
 
 class VolumeSetRequest(SettingsRequest, frozen=True):

@@ -203,9 +203,8 @@ def _build_add_request(args: argparse.Namespace) -> VolumeAddRequest:
         captured = read_identity_options(given.pop("identity"), None if args.size else args.file)
         given = captured | given
 
-    # An array of release 0.5.0 takes a request without a mode for a local volume, so the implied mode is spelt out.
-    given["inherit_mode"] = args.mode is None and args.group is not None
-    if args.quorum or args.fence is Fence.AUTO:
+    # Without the mode, the array would leave an existing local volume as it is. A group may have another mode.
+    if args.quorum and args.group is None:
         given.setdefault("mode", Mode.ACTIVE_PASSIVE)
 
     fields = {name: given.pop(name) for name in VolumeAddRequest.__struct_fields__ if name in given}

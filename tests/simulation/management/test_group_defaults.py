@@ -44,6 +44,20 @@ def test_new_volume_on_joined_sites_needs_a_mode_but_a_repetition_does_not(simul
     simulate(add_on_joined_sites)
 
 
+async def replicate_by_an_option(world: World) -> None:
+    for local, arguments in (
+        ("a 16M --quorum", "a --quorum"),
+        ("b 16M --quorum", "b --quorum --group new"),
+        ("c 1M", "c --auto-failover"),
+    ):
+        await world.must(f"volume add {local} --local")
+        assert (await query(world, f"volume add {arguments}"))["mode"] == "active/passive"
+
+
+def test_option_that_implies_a_mode_replicates_an_existing_local_volume(simulate: Simulate) -> None:
+    simulate(replicate_by_an_option)
+
+
 async def add_node(world: World) -> None:
     await world.must("volume add quorum 16M --quorum")
     await world.must("host add iqn.2026-11.org.example:node --near berlin --volume quorum db")
