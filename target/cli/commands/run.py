@@ -169,7 +169,7 @@ async def _running_arrays(options: argparse.Namespace) -> AsyncIterator[tuple[li
         source = ConfigSource.from_options(options)
         testbed = Testbed(records=True)
         control = parse_fault_control(options, allows_faults=True)
-        async with serving(source, source.build(), testbed, control, should_wait_for_ports=False) as (running, url):
+        async with serving(source, source.prepare(), testbed, control, should_wait_for_ports=False) as (running, url):
             yield [testbed], _describe(running.array.urls, running.array.storage.state_dir), url
 
 
