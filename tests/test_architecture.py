@@ -97,7 +97,7 @@ def test_no_import_cycle(package: str) -> None:
 
 def test_tests_have_no_fixed_sleeps() -> None:
     """Packages that are standalone programs are exempt, because their clock is virtual or their pacing deliberate."""
-    programs = tuple(f"tests/{package}/" for package in ("model_check", "simulation", "fuzz"))
+    programs = tuple(f"tests/{package}/" for package in ("model_check", "simulation", "campaigns/fuzz"))
     tests = [source for source in sources() if source.package == "tests" and not source.path.startswith(programs)]
     assert_none([violation for source in tests for violation in rules.no_constant_sleep(source)])
 

@@ -23,7 +23,7 @@ class Share(Enum):
 SHARES = {
     # Sweeps over operation codes, crash points, formats and seeds
     "tests/conformance/scsi/": Share.ONE_CASE,
-    "tests/fuzz/": Share.ONE_CASE,
+    "tests/campaigns/fuzz/": Share.ONE_CASE,
     "tests/robustness/": Share.ONE_CASE,
     "tests/simulation/": Share.ONE_CASE,
     "tests/unit/backup/": Share.ONE_CASE,
@@ -38,8 +38,8 @@ SHARES = {
     "tests/simulation/test_active_active_scenarios.py": Share.FIRST_TEST,
     "tests/unit/tests/support/test_fork_server.py": Share.FIRST_TEST,
     # Scenarios and campaigns of which even the first takes seconds
-    "tests/chaos/": Share.NONE,
-    "tests/drills/test_drills.py::test_quick_sample": Share.NONE,
+    "tests/campaigns/chaos/": Share.NONE,
+    "tests/campaigns/drills/test_drills.py::test_quick_sample": Share.NONE,
     "tests/integration/array/test_many_volumes.py": Share.NONE,
     "tests/integration/catalog/test_catalog.py": Share.NONE,
     "tests/integration/demo/test_demo.py": Share.NONE,

@@ -60,7 +60,7 @@ PREFIXES = {
         "tests/system/ceph/test_two_gateways.py::test_the_standby_takes_over",
         "tests/system/ceph/test_two_sites.py::test_add_grow_snapshot_restore_and_failover",
     ),
-    Suite.MODELS: ("tests/drills/", "tests/model_check/", "tests/simulation/"),
+    Suite.MODELS: ("tests/campaigns/drills/", "tests/model_check/", "tests/simulation/"),
     Suite.UPGRADE: ("tests/upgrade/", "tests/integration/scripts/test_version.py"),
     Suite.LIBISCSI: ("tests/integration/iscsi/test_libiscsi_suites.py",),
     Suite.PACKAGE: ("tests/integration/scripts/test_wheel.py",),
@@ -73,7 +73,7 @@ PREFIXES = {
     Suite.LINUX: ("tests/system/linux/",),
     Suite.PACEMAKER: ("tests/system/clusters/",),
     Suite.SYSTEMD: ("tests/system/systemd/",),
-    Suite.TOOLS: ("tests/chaos/", "tests/matrix/", "tests/integration/scripts/test_bench_command.py"),
+    Suite.TOOLS: ("tests/campaigns/chaos/", "tests/matrix/", "tests/integration/scripts/test_bench_command.py"),
 }
 """The starts of the IDs of each suite's system tests. A campaign includes the basic tests that a level also runs."""
 

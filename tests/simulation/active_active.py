@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from tests.chaos.active_active.history import Kind
+from tests.campaigns.chaos.active_active.history import Kind
 from tests.simulation.arrays import SimulatedArray
 from tests.simulation.changes import Changes
 from tests.simulation.cli_operator import CREATE, DELETE, RESYNC, SPLIT, TAKEOVER, CliOperator

@@ -9,7 +9,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from initiator_shim.resource_agent.defender import TICK_SECONDS
-from tests.chaos.quorum.nodes import Node
+from tests.campaigns.chaos.quorum.nodes import Node
 from tests.simulation.arrays import substituted
 from tests.simulation.event_loop import Process
 from tests.simulation.features import DATA, QUORUM, Features

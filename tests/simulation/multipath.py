@@ -18,7 +18,7 @@ from storage_model.pair.timeouts import HOST_COMMAND_TIMEOUT_SECONDS, HOST_PATH_
 from storage_model.standards.scsi_pages import VpdPage
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.chaos.active_active.history import EMPTY, Kind, Operation
+from tests.campaigns.chaos.active_active.history import EMPTY, Kind, Operation
 from tests.simulation.arrays import LUNS, PORTAL, REGIONS
 from tests.simulation.clients import Client
 from tests.simulation.disks import BLOCK, number_of, numbered

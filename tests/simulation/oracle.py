@@ -8,7 +8,7 @@ from collections import defaultdict
 from dataclasses import dataclass, replace
 from math import inf
 
-from tests.chaos.active_active.history import EMPTY, Kind, Operation, around, first_impossible
+from tests.campaigns.chaos.active_active.history import EMPTY, Kind, Operation, around, first_impossible
 from tests.simulation.invariants import Invariant
 from tests.simulation.journal import Journal
 

@@ -1,6 +1,6 @@
 """The nodes and fault schedules of a run with an active/passive group that has a quorum disk and automatic failover.
 
-No operator repairs anything. ``tests.chaos.quorum.history`` checks safety, and this module checks liveness.
+No operator repairs anything. ``tests.campaigns.chaos.quorum.history`` checks safety, and this module checks liveness.
 """
 
 import asyncio
@@ -21,8 +21,8 @@ from storage_model.pair.states import FenceLevel, PairState, PairVerb
 from storage_model.pair.timeouts import HOST_PATH_TIMEOUT_SECONDS
 from target.replication.control.arming import Arming
 from target.replication.replica import failover_state
-from tests.chaos.quorum.history import ClusterHistory
-from tests.chaos.quorum.nodes import QUORUM_LUN, ChaosCluster, Node
+from tests.campaigns.chaos.quorum.history import ClusterHistory
+from tests.campaigns.chaos.quorum.nodes import QUORUM_LUN, ChaosCluster, Node
 from tests.simulation.arrays import LUNS, PORTAL, SimulatedArray
 from tests.simulation.changes import edit_files
 from tests.simulation.clients import Client

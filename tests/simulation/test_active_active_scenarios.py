@@ -9,7 +9,7 @@ from storage_model.volume import MediumFailure
 from target.replication.control.auto_resync import ResyncBackoff
 from target.replication.data_path.read_batch import ReadBatches
 from target.replication.replica import failover_state
-from tests.chaos.active_active.history import Kind
+from tests.campaigns.chaos.active_active.history import Kind
 from tests.simulation.active_active import STALL_FAILOVER_SECONDS, ActiveActiveCluster
 from tests.simulation.active_active_mutants import _returns_at_once
 from tests.simulation.cli_operator import CREATE, DELETE

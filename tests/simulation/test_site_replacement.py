@@ -8,7 +8,7 @@ import pytest
 
 from storage_model.pair.states import PairRole, PairState
 from target.replication.replica import failover_state
-from tests.chaos.active_active.history import Kind
+from tests.campaigns.chaos.active_active.history import Kind
 from tests.simulation.active_active import ActiveActiveCluster
 from tests.simulation.arrays import SimulatedArray
 from tests.simulation.features import DATA, Features

@@ -13,7 +13,7 @@ SECONDS = 900.0
 
 
 def run_suites(*arguments: str) -> "subprocess.CompletedProcess[str]":
-    command = [sys.executable, "-m", "scripts.libiscsi_suite", *arguments]
+    command = [sys.executable, "-m", "tests.campaigns.libiscsi", *arguments]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS, check=False)
 
 

@@ -14,8 +14,6 @@ from typing import Any
 import pytest
 
 from initiator_shim.named_commands import build_command
-from scripts.libiscsi_suite.kinds import Kind
-from scripts.libiscsi_suite.suite_run import Tool, list_tests, run_kind
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.volume import InTransition
@@ -28,6 +26,8 @@ from target.ceph.record import GatewayMember
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from target.volumes.network_volume import DoneCallback
+from tests.campaigns.libiscsi.kinds import Kind
+from tests.campaigns.libiscsi.suite_run import Tool, list_tests, run_kind
 from tests.support.cdbs import TEST_UNIT_READY
 from tests.support.cli import cli
 from tests.support.config_sections import PairSpec

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos.soak.campaign import Soak
+from tests.campaigns.chaos.soak.campaign import Soak
 from tests.system.linux.guest_files import GuestFiles
 
 pytestmark = pytest.mark.slow

@@ -77,10 +77,10 @@ def test_selecting_only_system_tests_names_the_option(tmp_path: Path) -> None:
 
 
 def test_sample_follows_the_most_specific_share() -> None:
-    sweep = [f"tests/fuzz/test_a.py::test_sweep[{number}]" for number in range(9)]
+    sweep = [f"tests/campaigns/fuzz/test_a.py::test_sweep[{number}]" for number in range(9)]
     kept = [
         *(f"tests/unit/test_a.py::test_table[{number}]" for number in range(9)),
-        "tests/fuzz/test_a.py::test_single",
+        "tests/campaigns/fuzz/test_a.py::test_single",
         "tests/integration/test_a.py::test_first[0]",
         "tests/integration/test_b.py::test_first",
         "tests/integration/management/test_join.py::test_first",
@@ -127,7 +127,16 @@ def test_ci_runs_the_quick_tests_the_system_tests_and_a_failover() -> None:
 @pytest.mark.slow
 def test_suites_divide_a_folder_without_gap_or_overlap() -> None:
     def collect(*options: str) -> list[str]:
-        command = [sys.executable, "-m", "pytest", "-q", "--collect-only", "-p", "no:cacheprovider", "tests/drills"]
+        command = [
+            sys.executable,
+            "-m",
+            "pytest",
+            "-q",
+            "--collect-only",
+            "-p",
+            "no:cacheprovider",
+            "tests/campaigns/drills",
+        ]
         output = subprocess.check_output([*command, *options], cwd=ROOT, text=True, timeout=120)
         return [line for line in output.splitlines() if "::" in line]
 

@@ -19,10 +19,10 @@ pairvol() {
 
 for volume in $VOLUMES; do
     until_true test -e "/dev/mapper/${volume#*=}"
-    "$python" -m tests.chaos.soak.writer "$NUMBER" "/dev/mapper/${volume#*=}" "/share/${volume%=*}.records" &
+    "$python" -m tests.campaigns.chaos.soak.writer "$NUMBER" "/dev/mapper/${volume#*=}" "/share/${volume%=*}.records" &
 done
 until_true test -e "$QUORUM"
-coproc client { "$python" -m tests.chaos.soak.quorum_client "$QUORUM"; }
+coproc client { "$python" -m tests.campaigns.chaos.soak.quorum_client "$QUORUM"; }
 announce ready
 
 while hear_order; do

@@ -9,7 +9,7 @@ import pytest
 from target.testing.harness.processes import ROOT, ChildProcess
 
 
-@pytest.mark.parametrize("package", ["tests", "scripts.benchmark", "scripts.libiscsi_suite"])
+@pytest.mark.parametrize("package", ["tests", "scripts.benchmark", "tests.campaigns.libiscsi"])
 def test_child_of_a_runner_inherits_no_setting_of_the_interpreter(package: str) -> None:
     environment = {"PYTHONUNBUFFERED": "1", "PYTHONPATH": str(ROOT), "PYTHON_COLORS": "0", "PYTHON": "python3"}
     command = sys.executable, "-c", f"import os, {package}; os.system('env')"

@@ -345,7 +345,12 @@ def test_zero_or_variable_sleep_in_a_test_passes(call: str) -> None:
 @pytest.mark.parametrize("root", ["tests/unit", "tests/integration"])
 def test_file_of_tests_without_a_source_folder_is_reported(root: str) -> None:
     sources = ["target/a/b/c.py", "scripts/d.py"]
-    valid = [f"{root}/a/b/test_c.py", f"{root}/scripts/test_d.py", f"{root}/conftest.py", "tests/fuzz/test_c.py"]
+    valid = [
+        f"{root}/a/b/test_c.py",
+        f"{root}/scripts/test_d.py",
+        f"{root}/conftest.py",
+        "tests/campaigns/fuzz/test_c.py",
+    ]
     misplaced = [f"{root}/b/test_c.py", f"{root}/test_c.py"]
     violations = rules.folders_mirror_the_source([*sources, *valid, *misplaced])
     assert [violation.path for violation in violations] == misplaced
