@@ -55,7 +55,7 @@ class LocalVault(Protocol):
 
 
 class Storage:
-    """The only way in which an array reaches its disks. The simulator and ``--check`` substitute subclasses.
+    """The only way in which an array reaches its disks. The simulator and ``config check`` substitute subclasses.
 
     The object owns ``metadata`` and the locked ``directory``.
     """
