@@ -89,7 +89,7 @@ def _report_sessions(portal: IscsiPortal, initiator: str | None) -> list[Session
             nexus.isid.hex(),
             connection.peer,
             connection.portal_group_tag,
-            connection.login_time,
+            connection.session.login_time,
             is_host_name(nexus.initiator_name),
         )
         for connection in portal.logged_in

@@ -24,11 +24,12 @@ from target.iscsi.fast_path import ResponseBuffer
 from target.iscsi.outstanding_commands import BufferUsage
 from target.iscsi.portal_groups import PortalGroup, target_addresses
 from target.iscsi.portal_hooks import PortalHooks
+from target.iscsi.receive_buffers import ReceiveBuffers
 from target.iscsi.session import SessionKey, SessionTable
 from target.iscsi.session_losses import LIKELY_CAUSES, SessionLosses
 from target.iscsi.trace_output import Trace
 from target.iscsi.tracing import TracedConnection
-from target.iscsi.transport import PortalConnection, ReceiveBuffers, socket_address
+from target.iscsi.transport import PortalConnection, socket_address
 from target.network.unix_socket import bind_private_socket, find_peer_user, remove_socket
 from target.runtime.background_tasks import RunningTasks
 from target.scsi.unit.lun_mask import LunMask, Role
@@ -334,7 +335,7 @@ class IscsiPortal:
 
     def can_log(self, connection: PortalConnection) -> bool:
         """Return whether the rate limit allows a log line for the connection. Only hosts share the higher limit."""
-        is_host = connection.login_time > 0  # a discovery session has none, and needs no secret
+        is_host = connection.session.login_time > 0  # a discovery session has none, and needs no secret
         rate_limit = self._session_log if is_host else self._unauthenticated_log
         return rate_limit.should_log(connection.host)
 

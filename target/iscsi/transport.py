@@ -7,17 +7,15 @@ import socket
 from asyncio.trsock import TransportSocket
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator
 from functools import partial
-from itertools import count
-from time import monotonic, time
-from typing import Any, Final, Protocol, TypeVar, cast
+from time import monotonic
+from typing import Any, Protocol, TypeVar, cast
 
 from storage_model.event_marks import STEP
-from storage_model.nexus import ITNexus, normalise_name
+from storage_model.nexus import ITNexus
 from storage_model.options.address import format_address
 from storage_model.process.input_throttle import lift_throttle
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
-from storage_model.standards.iscsi_codes import BHS_LENGTH
-from storage_model.standards.iscsi_pdu import AsyncEvent, LoginStatus
+from storage_model.standards.iscsi_pdu import AsyncEvent
 from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, encode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
 from target.iscsi.access import AccessControl
@@ -30,15 +28,16 @@ from target.iscsi.events import (
     LogoutReceived,
     PduRejected,
     PingAnswered,
-    ScsiTarget,
     TargetDescription,
     TaskManagementReceived,
 )
 from target.iscsi.fast_path import ResponseBuffer
 from target.iscsi.outstanding_commands import BufferUsage, OutstandingCommand
 from target.iscsi.portal_hooks import PortalHooks
-from target.iscsi.session import SessionKey, SessionParameters, SessionTable
-from target.iscsi.session_losses import SessionLosses
+from target.iscsi.receive_buffers import ConnectionBuffer, ReceiveBuffers
+from target.iscsi.session import SessionParameters
+from target.iscsi.session_lifecycle import SessionLifecycle, SessionPortal
+from target.iscsi.session_ping import SessionPing
 from target.iscsi.task_management import TARGET_RESETS
 from target.runtime import eager
 from target.runtime.event_loop import BUSY_POLL_SECONDS
@@ -48,15 +47,6 @@ from target.runtime.sendable import Sendable
 from target.runtime.socket_writing import FileRangeUnreadable, read_ranges, reset_connection, send_now
 from target.scsi.unit.lun_mask import LunMask
 from target.scsi.unit.task import TaskOutcome
-
-PING_TIMEOUT_SECONDS = 2.0
-
-BUFFER_BYTES: Final = BHS_LENGTH + (256 << 10)
-"""The size of a receive buffer: one BHS and 256 KiB of immediate data. Digests reduce the data that fits."""
-_MAX_SHORT_PDU_BYTES: Final = 8 << 10
-_RECEIVE_BYTES: Final = 32 * (BHS_LENGTH + 4096) + (4 << 10)
-"""The default receive size, for 32 writes of 4 KiB. For long writes it is rounded down to whole PDUs, at least one."""
-_MAX_SPARE_BUFFERS: Final = 4
 
 log = logging.getLogger("pairvol.iscsi")
 
@@ -77,160 +67,6 @@ and the retry reports the actual error.
 MULTI_NEXUS_FUNCTIONS = (TaskFunction.CLEAR_TASK_SET, TaskFunction.LOGICAL_UNIT_RESET, *TARGET_RESETS)
 
 T = TypeVar("T")
-_login_numbers = count(1)
-
-
-class SessionPing:
-    """The on-demand pings of one session. Concurrent callers share one ping, and a timeout does not end the session.
-
-    It keeps no reference to its connection, so that a closed connection is freed without the garbage collector.
-    """
-
-    def __init__(self) -> None:
-        self._ended: asyncio.Event | None = None
-        self._sent_at = float("-inf")
-        self._reply: asyncio.Future[bool] | None = None
-
-    async def confirm(
-        self, send: Callable[[], None], cancel: Callable[[], None], last_received: Callable[[], float]
-    ) -> bool:
-        """Return True if the initiator sends anything after this call, within ``PING_TIMEOUT_SECONDS``.
-
-        ``send`` sends a NOP-In, and ``cancel`` is called if that times out. ``last_received`` returns the event loop's
-        time of the initiator's latest PDU.
-        """
-        loop = asyncio.get_running_loop()
-        asked_at = loop.time()
-
-        # Concurrent callers share the ping that is in flight.
-        if self._ended is None:
-            # An initiator that has been silent since the previous ping gets no new one, because waiting for another
-            # timeout would only block the replication link.
-            if last_received() < self._sent_at:
-                return False
-            self._ended = asyncio.Event()
-            self._sent_at = asked_at
-            loop.call_later(PING_TIMEOUT_SECONDS, self._on_timeout, self._ended, cancel)
-            send()
-
-        if self._ended is not None:  # None if send() has ended the connection
-            await self._ended.wait()
-        return last_received() >= asked_at
-
-    async def request_reply(self, send: Callable[[], None]) -> bool:
-        """Send a NOP-In with ``send``, and wait for the reply itself. Return False if the connection ends first."""
-        reply = self._reply = self._reply or asyncio.get_running_loop().create_future()
-        send()
-        return await asyncio.shield(reply)
-
-    def end(self, *, is_answered: bool = False) -> None:
-        """Wake the callers, because the reply has arrived or the connection has ended."""
-        reply = self._reply
-        self._reply = None
-        if reply is not None:
-            reply.set_result(is_answered)
-        self._end_confirmation()
-
-    def _end_confirmation(self) -> None:
-        ended = self._ended
-        self._ended = None
-        if ended is not None:
-            ended.set()
-
-    def _on_timeout(self, ping: asyncio.Event, cancel: Callable[[], None]) -> None:
-        if ping is self._ended:
-            self._end_confirmation()
-            if self._reply is None:  # otherwise the ping is shared with a caller that has its own timeout
-                cancel()
-
-
-class ReceiveBuffers:
-    """The receive buffer pool of one portal. A connection that never logs in takes no buffer from it."""
-
-    def __init__(self) -> None:
-        self._spare: list[memoryview] = []
-        self.shared = _new_buffer()
-
-    def take(self) -> memoryview:
-        """Hand the shared receive buffer to the caller for private use, and install another as the shared one."""
-        taken = self.shared
-        self.shared = self._spare.pop() if self._spare else _new_buffer()
-        return taken
-
-    def release(self, buffer: memoryview) -> None:
-        """Return a buffer to the pool. Its contents stay valid until the current event-loop callback returns."""
-        if len(buffer) == BUFFER_BYTES and len(self._spare) < _MAX_SPARE_BUFFERS:
-            self._spare.append(buffer)
-
-    def replace_all(self) -> None:
-        """Replace all buffers, because a callback that is stalled on disk I/O may still read the old ones."""
-        self._spare.clear()
-        self.shared = _new_buffer()
-
-
-def _new_buffer() -> memoryview:
-    return memoryview(bytearray(BUFFER_BYTES))
-
-
-class ConnectionBuffer:
-    """One connection's receive state: the incomplete PDU, if any, and the size of the next receive.
-
-    Only an incomplete fast-path command must be retained. A short one is copied aside and prepended to the next
-    receive. A long one gets a private buffer, into which its remainder is received.
-    """
-
-    def __init__(self, buffers: ReceiveBuffers) -> None:
-        self._buffers = buffers
-        self._receive_bytes = _RECEIVE_BYTES
-        self._short_partial = b""  # the start of an incomplete short PDU
-        self._long_partial: memoryview | None = None  # private buffer of an incomplete long PDU
-        self._filled_bytes = self._pdu_bytes = 0
-
-    def get_buffer(self) -> memoryview:
-        """Return the buffer into which the next bytes must be received."""
-        if self._long_partial is not None:
-            return self._long_partial[self._filled_bytes : self._pdu_bytes]
-        buffer = self._buffers.shared[: self._receive_bytes]
-        partial = self._short_partial
-        if not partial:
-            return buffer
-        buffer[: len(partial)] = partial
-        return buffer[len(partial) :]
-
-    def commit(self, count: int) -> memoryview | None:
-        """Record ``count`` received bytes and return the data to process, or None if a long PDU is still incomplete."""
-        if self._long_partial is None:
-            partial = self._short_partial
-            self._short_partial = b""
-            return self._buffers.shared[: len(partial) + count]
-
-        self._filled_bytes += count
-        if self._filled_bytes < self._pdu_bytes:
-            return None
-
-        private = self._long_partial
-        self._long_partial = None
-        self._buffers.release(private)
-        return private[: self._pdu_bytes]
-
-    def save_partial(self, beginning: memoryview, pdu_bytes: int) -> None:
-        """Keep ``beginning``, the received part of an incomplete PDU, until the rest arrives.
-
-        ``pdu_bytes`` is the length of the whole PDU.
-        """
-        if pdu_bytes <= _MAX_SHORT_PDU_BYTES:
-            self._short_partial = bytes(beginning)
-            self._receive_bytes = _RECEIVE_BYTES
-            return
-
-        private = self._buffers.take() if pdu_bytes > BUFFER_BYTES // 2 else memoryview(bytearray(pdu_bytes))
-        self._long_partial = private
-        self._filled_bytes = len(beginning)
-        self._pdu_bytes = pdu_bytes
-        self._long_partial[: self._filled_bytes] = beginning
-
-        # If more PDUs of this length follow, the next receive ends at a PDU boundary.
-        self._receive_bytes = max(_RECEIVE_BYTES // pdu_bytes, 1) * pdu_bytes
 
 
 def socket_address(name: Any) -> str:
@@ -238,22 +74,17 @@ def socket_address(name: Any) -> str:
     return format_address((name[0], name[1]))
 
 
-class PortalConnectionOwner(Protocol):
+class PortalConnectionOwner(SessionPortal["PortalConnection"], Protocol):
     """The state and services that all connections of a portal share. ``IscsiPortal`` implements and documents them."""
 
-    scsi_target: ScsiTarget
     access: AccessControl
-    sessions: "SessionTable[PortalConnection]"
-    session_losses: SessionLosses
     receive_buffers: ReceiveBuffers
     response_buffer: ResponseBuffer
     buffer_usage: BufferUsage
     hooks: PortalHooks
 
     def admit(self, connection: "PortalConnection", /) -> bool: ...
-    def log_in(self, connection: "PortalConnection", nexus: ITNexus | None, account: str, /) -> str: ...
     def remove_connection(self, connection: "PortalConnection", /) -> None: ...
-    def record_login(self, nexus: ITNexus, /, *, ends_open_session: bool) -> None: ...
     def describe_target(self, tag: int, local_address: str, /) -> TargetDescription: ...
     def new_connection_limits(self) -> Limits: ...
     def is_contended(self, now: float, /) -> bool: ...
@@ -286,10 +117,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         """The initiator's address, without and with the TCP port."""
         self.local_address = ""  # the portal's end of the connection
         self.local_user: str | None = None  # the name of the user, on the Unix socket
-        self.login_time = 0.0
-        """The time of login, in seconds since the Unix epoch."""
-        self._logged_in_at = 0.0  # monotonic
-        self._login_number = 0  # orders the logins of one I_T nexus, of which the latest wins
+        self.session = SessionLifecycle(portal)
 
         self._timer: asyncio.TimerHandle | None = None
         self._linger_timer: asyncio.TimerHandle | None = None
@@ -297,8 +125,6 @@ class PortalConnection(asyncio.BufferedProtocol):
         self._has_unsent = False  # whether the transport's buffer has data
         self._pending_events: Iterator[Event] = iter(())
         self._is_resume_scheduled = False
-        self._session: tuple[SessionKey, ITNexus] | None = None
-        self._end_session_lock = asyncio.Lock()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Admit a new socket, create its iSCSI state machine, and start the login timeout."""
@@ -522,7 +348,7 @@ class PortalConnection(asyncio.BufferedProtocol):
 
     def _receive_into(self, buffer: memoryview) -> int:
         """Read from the socket and return the byte count. Return 0 if no data, or on errors, which asyncio reports."""
-        if self._session is None:  # the input of a login or a discovery session must pass the portal's throttle
+        if self.session.nexus is None:  # the input of a login or a discovery session must pass the portal's throttle
             return 0
         try:
             return os.readv(self._descriptor, (buffer,))
@@ -557,11 +383,11 @@ class PortalConnection(asyncio.BufferedProtocol):
             self._start(self._clean_up(), lambda _: None)
 
     def _record_break(self) -> None:
-        if self._session is not None and self._is_open:
-            self._portal.session_losses.record_break(self._session[1], self._logged_in_at, monotonic())
+        if self.is_open:
+            self.session.record_break()
 
     @property
-    def _is_open(self) -> bool:
+    def is_open(self) -> bool:
         """False once the connection is closing."""
         return self._connection is not None and self._connection.can_respond
 
@@ -768,7 +594,7 @@ class PortalConnection(asyncio.BufferedProtocol):
 
     @property
     def nexus(self) -> ITNexus | None:
-        return None if self._session is None else self._session[1]
+        return self.session.nexus
 
     def recheck_access(self, luns: Collection[int]) -> None:
         """Apply new access rules: update the session's LUN mask, or drop the session if it loses access.
@@ -782,8 +608,8 @@ class PortalConnection(asyncio.BufferedProtocol):
         mask = connection.mask
         if not connection.recheck_access(luns):
             self.drop("the new access rules revoke access that this session had")
-        elif self._session is not None and connection.mask != mask:
-            self._portal.scsi_target.set_lun_mask(self._session[1], connection.mask)
+        elif self.nexus is not None and connection.mask != mask:
+            self._portal.scsi_target.set_lun_mask(self.nexus, connection.mask)
 
     def abort_queued(self, luns: Collection[int]) -> None:
         if self._connection is not None:
@@ -836,8 +662,8 @@ class PortalConnection(asyncio.BufferedProtocol):
             self._resume()
 
     def _on_task_management(self, event: TaskManagementReceived) -> None:
-        assert self._session is not None
-        nexus = self._session[1]
+        nexus = self.nexus
+        assert nexus is not None
         if event.function in MULTI_NEXUS_FUNCTIONS:
             luns = self._portal.scsi_target.affected_luns(nexus, event.function, event.lun)
             self._portal.abort_queued_on_others(self, luns)
@@ -857,52 +683,16 @@ class PortalConnection(asyncio.BufferedProtocol):
         self._start(self._establish(event), lambda _: self._resume())
 
     async def _establish(self, event: LoginCompleted) -> None:
-        """Create the session, after ending any older session of the same I_T nexus (reinstatement, §6.3.5)."""
         connection = self._connection
-        sessions = self._portal.sessions
         assert connection is not None
-        key = SessionKey(normalise_name(event.initiator_name), event.isid, self.portal_group_tag)
-
-        # A TSIH asks for a new connection in an existing session, but a session here has only its first one.
-        if event.tsih:
-            if sessions.has_tsih(key, event.tsih):
-                connection.reject_login(LoginStatus.TOO_MANY_CONNECTIONS, "one connection per session")
-            else:
-                connection.reject_login(LoginStatus.SESSION_DOES_NOT_EXIST, f"no session with TSIH {event.tsih}")
-            return
-
-        # Of several logins for one nexus, the latest wins. Look again after each wait, because another may have created
-        # its session meanwhile.
-        self._login_number = next(_login_numbers)
-        ends_open_session = False
-        while event.nexus is not None and (other := sessions.get(key)) is not None:
-            if other._login_number > self._login_number:  # that login has overtaken this one while it was waiting
-                connection.end("session reinstated by a new login")
-                return
-            ends_open_session |= other._is_open
-            other.end("session reinstated by a new login")
-            other.abort()
-            await other.closed.wait()
-
-        if connection.phase is not Phase.ESTABLISHING:  # this connection has ended meanwhile
-            return
-        if refusal := self._portal.log_in(self, event.nexus, connection.chap_user):
-            connection.reject_login(LoginStatus.OUT_OF_RESOURCES, refusal)
+        if not await self.session.establish(self, connection, event):
             return
 
         if event.nexus is None:
-            connection.accept_login(sessions.new_tsih())
             if self._should_log_session():
                 log.info("%s: logged in for discovery, portal group %d", self._name, self.portal_group_tag, extra=STEP)
         else:
-            self._session = (key, event.nexus)
             lift_throttle(self._transport)
-            self.login_time = time()
-            self._logged_in_at = monotonic()
-            self._portal.record_login(event.nexus, ends_open_session=ends_open_session)
-            tsih = sessions.add(key, self)
-            self._portal.scsi_target.nexus_established(event.nexus, connection.mask)
-            connection.accept_login(tsih)
             self._open_fast_path(connection)
             if self._should_log_session():
                 self._log_login(connection, event.nexus)
@@ -931,27 +721,16 @@ class PortalConnection(asyncio.BufferedProtocol):
 
     def _on_logout(self, event: LogoutReceived) -> None:
         self._set_timer()
-        self._start(self._end_session(logged_out=not event.is_requested), self._on_logout_done)
+        self._start(self.session.end(self, logged_out=not event.is_requested), self._on_logout_done)
 
     def _on_logout_done(self, _: None) -> None:
         assert self._connection is not None
         self._connection.complete_logout()
         self._resume()
 
-    async def _end_session(self, *, logged_out: bool = False) -> None:
-        """Report I_T nexus loss to the device server and wait for the nexus's tasks. Later calls wait for the first."""
-        async with self._end_session_lock:
-            if self._session is not None:
-                key, nexus = self._session
-                try:
-                    await self._portal.scsi_target.nexus_lost(nexus, logged_out=logged_out)
-                finally:
-                    self._portal.sessions.remove(key, self)
-                    self._session = None
-
     async def _clean_up(self) -> None:
         try:
-            await self._end_session()
+            await self.session.end(self)
         except Exception as error:
             self._on_internal_error(error)
         finally:

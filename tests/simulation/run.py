@@ -127,8 +127,8 @@ class _LogToJournal(logging.Handler):
 
 
 def _set_clocks(wall_clock: Callable[[], float], monotonic: Callable[[], float]) -> None:
-    for module in (time, target.iscsi.transport):  # the latter imports the functions by name
-        vars(module).update(time=wall_clock, monotonic=monotonic)
+    vars(time).update(time=wall_clock, monotonic=monotonic)
+    vars(target.iscsi.transport).update(monotonic=monotonic)  # it imports the function by name
 
 
 @contextmanager
