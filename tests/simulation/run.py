@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
+import target.iscsi.portal
 import target.iscsi.transport
 from storage_model.volume import VolumeError
 from target.runtime import background_tasks
@@ -128,7 +129,8 @@ class _LogToJournal(logging.Handler):
 
 def _set_clocks(wall_clock: Callable[[], float], monotonic: Callable[[], float]) -> None:
     vars(time).update(time=wall_clock, monotonic=monotonic)
-    vars(target.iscsi.transport).update(monotonic=monotonic)  # it imports the function by name
+    for module in (target.iscsi.portal, target.iscsi.transport):  # they import the function by name
+        vars(module).update(monotonic=monotonic)
 
 
 @contextmanager
