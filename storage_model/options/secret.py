@@ -8,11 +8,13 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from storage_model.errors import UserError
+from storage_model.options.text import decode_text
 from storage_model.shell import format_command
 
 MIN_SECRET_BYTES = 12
 """96 bits. A shorter CHAP secret is too weak without IPsec (RFC 7143 §9.2.1)."""
 MAX_SECRET_BYTES = 255
+_BYTE_ORDER_MARKS = (b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")
 
 # The extended attribute system.posix_acl_access (linux/posix_acl_xattr.h): a version, then tag, permissions and ID.
 _ACL_HEADER = struct.pack("<I", 2)
@@ -65,6 +67,21 @@ class SecretSource:
         return f"{self.key_label}{self.separator}{self.file if self.variable is None else self.variable}"
 
 
+def decode_secret_file(data: bytes) -> bytes:
+    """Return a secret file's content in UTF-8 if it is text with a byte order mark, and otherwise unchanged.
+
+    A binary secret can start like such a mark, and most pairs of bytes are a character in UTF-16. But they are almost
+    never all printable with an ASCII character among them, as a typed secret or its line ending has.
+    """
+    try:
+        text = decode_text(data)
+    except UnicodeDecodeError:
+        return data
+    has_mark = data.startswith(_BYTE_ORDER_MARKS)
+    is_typed = re.sub("[\t\n]", "", text).isprintable() and any(map(str.isascii, text))
+    return text.encode() if has_mark and is_typed else data
+
+
 def make_secret(data: bytes, where: str, what: str = "CHAP secret", minimum: int = MIN_SECRET_BYTES) -> Secret:
     """Strip the final line ending from ``data`` and return it as a Secret.
 
@@ -106,14 +123,12 @@ def is_env_var_name(text: str) -> bool:
 
 
 def check_secret_file(
-    *, regular: bool, permissions: int, path: str, where: str, acl: bytes = b"", trusted_uids: Collection[int] = ()
+    *, permissions: int, path: str, where: str, acl: bytes = b"", trusted_uids: Collection[int] = ()
 ) -> None:
     """Raise UserError unless only the file's owner and ``trusted_uids`` have access to it.
 
     ``permissions`` are the mode bits from stat. ``acl`` is the file's POSIX access ACL, or empty if it has none.
     """
-    if not regular:
-        raise UserError(f"{where}: {path} is not a regular file", fix="name a file that contains only the secret")
     if permissions & 0o007 or (permissions >> 3) & _group_class_permissions(acl, trusted_uids):
         raise UserError(f"{where}: {path} is accessible to other users", fix=format_command("chmod 600 {}", path))
 

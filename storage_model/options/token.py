@@ -35,7 +35,7 @@ _KINDS = {_PREFIX: "join", _WITNESS_PREFIX: "witness", _VAULT_PREFIX: "vault", _
 API_TOKEN_PREFIX = "pa1"  # noqa: S105 - not a secret
 _ANY_TOKEN = re.compile(f"{API_TOKEN_PREFIX}[0-9a-f]{{16,}}|(?:{'|'.join(_KINDS)})[a-z2-7]{{32,}}", re.IGNORECASE)
 """A token of any kind, or enough of its start to matter, because messages truncate long values."""
-MAX_SHIM_TOKEN_BYTES = 16 << 10
+_MAX_SHIM_TOKEN_BYTES = 16 << 10
 _CHECKSUM_BYTES = 3
 _HOST_NAME = 0
 """The first byte of the host field if a name follows. Otherwise it is the IP version, and the address follows."""
@@ -182,7 +182,7 @@ class ShimToken:
         with suppress(ValueError, zlib.error):
             data = _decode_word(_SHIM_PREFIX, word)
             if _encode_word(_SHIM_PREFIX, data) == word:  # verifies the prefix and the checksum
-                fields = zlib.decompressobj().decompress(data, MAX_SHIM_TOKEN_BYTES)
+                fields = zlib.decompressobj().decompress(data, _MAX_SHIM_TOKEN_BYTES)
                 return cls(*decode_json(tuple[str, Address, str, tuple[tuple[str, str], ...]], fields))
         raise UserError(
             _describe_invalid(word, _SHIM_PREFIX),

@@ -16,7 +16,8 @@ from storage_model.options.address import is_loopback
 from storage_model.options.broker import Broker
 from storage_model.options.secret import Secret, SecretSource
 from storage_model.process.log_rate_limit import LogRateLimit
-from storage_model.process.secret_files import check_private_key, read_secret
+from storage_model.process.pem_files import anonymous_file, read_pem, read_private_key
+from storage_model.process.secret_files import read_secret
 
 _RETRY_SECONDS = 1.0
 _BROKER_TIMEOUT_SECONDS = 5.0
@@ -151,12 +152,18 @@ def _make_tls_context(broker: Broker) -> ssl.SSLContext:
     """Return a client context with the broker's CA and client certificate. Raises UserError."""
     key = "ca_file"  # the setting to which an error refers
     try:
-        context = ssl.create_default_context(cafile=broker.ca_file)
+        if broker.ca_file is None:
+            context = ssl.create_default_context()
+        else:
+            with anonymous_file(read_pem(broker.ca_file, broker.key_label(key))) as path:
+                context = ssl.create_default_context(cafile=path)
+
         if broker.certificate_file is not None and broker.private_key_file is not None:
-            check_private_key(broker.private_key_file, broker.key_label("private_key_file"))
             key = "certificate_file"
-            # The empty passphrase keeps OpenSSL from prompting on the terminal.
-            context.load_cert_chain(broker.certificate_file, broker.private_key_file, lambda: "")
+            private_key = read_private_key(broker.private_key_file, broker.key_label("private_key_file"))
+            certificate = read_pem(broker.certificate_file, broker.key_label(key))
+            with anonymous_file(f"{certificate}\n{private_key}") as path:
+                context.load_cert_chain(path, password="")  # so that OpenSSL never prompts on the terminal
     except OSError as error:  # includes ssl.SSLError
         reason = getattr(error, "reason", None) or error.strerror or error
         raise UserError(

@@ -9,18 +9,17 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.options.secret import (
-    MAX_SECRET_BYTES,
     MIN_SECRET_BYTES,
     Secret,
     SecretSource,
     check_secret_file,
+    decode_secret_file,
     make_secret,
 )
-from storage_model.process.locations import SYSTEM_STATE_DIR, fix_for_path
+from storage_model.process.locations import SYSTEM_STATE_DIR
 from storage_model.process.pod_group import has_pod_group
+from storage_model.process.user_files import MAX_FILE_BYTES, open_file, read_limited
 from storage_model.shell import format_command
-
-_MAX_PRIVATE_KEY_BYTES = 64 << 10
 
 
 def read_secret(source: SecretSource, what: str = "CHAP secret", minimum: int = MIN_SECRET_BYTES) -> Secret:
@@ -28,7 +27,7 @@ def read_secret(source: SecretSource, what: str = "CHAP secret", minimum: int = 
     if source.value is not None:
         value = source.value.value
     elif source.variable is None:
-        value = read_secret_file(source, MAX_SECRET_BYTES + 3)  # CR LF, plus one byte to detect excess length
+        value = decode_secret_file(read_secret_file(source))
     elif (found := os.environb.get(os.fsencode(source.variable))) is not None:
         value = found
     else:
@@ -39,43 +38,27 @@ def read_secret(source: SecretSource, what: str = "CHAP secret", minimum: int = 
     return make_secret(value, source.location, what, minimum)
 
 
-def read_secret_file(source: SecretSource, limit: int) -> bytes:
-    """Return up to ``limit`` bytes of the file. Raises UserError if another user or a group has access to it."""
+def read_secret_file(source: SecretSource, limit_bytes: int = MAX_FILE_BYTES) -> bytes:
+    """Return the bytes of the file. Raises UserError, also if another user or a group has access to it."""
     path = source.file
     assert path is not None
 
-    try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # do not block on a FIFO
-        try:
-            # Check the descriptor, not the path, so that the file cannot be replaced between the check and the read.
-            status = os.fstat(descriptor)
-            acl = read_acl(descriptor)
-            permissions = stat.S_IMODE(status.st_mode)
-            if permissions & stat.S_IRWXG and not acl and _is_on_pod_volume(path, status):
-                permissions &= ~stat.S_IRWXG
+    with open_file(path, source.location, may_be_pipe=False) as file:
+        # Check the descriptor, not the path, so that the file cannot be replaced between the check and the read.
+        status = os.fstat(file.fileno())
+        acl = read_acl(file.fileno())
+        permissions = stat.S_IMODE(status.st_mode)
+        if permissions & stat.S_IRWXG and not acl and _is_on_pod_volume(path, status):
+            permissions &= ~stat.S_IRWXG
 
-            check_secret_file(
-                regular=stat.S_ISREG(status.st_mode),
-                permissions=permissions,
-                path=path,
-                where=source.key_label,
-                acl=acl,
-                trusted_uids=(0, status.st_uid, os.geteuid(), *_find_service_uid()),
-            )
-            return os.read(descriptor, limit)
-        finally:
-            os.close(descriptor)
-    except OSError as error:
-        raise UserError(f"{source.location}: {error.strerror}", fix=fix_for_path(error, path)) from None
-
-
-def check_private_key(path: str, where: str) -> None:
-    """Check a TLS private key file before OpenSSL loads it.
-
-    Raises UserError if other users can access the file, or if the key has a passphrase, for which OpenSSL would prompt.
-    """
-    if b"ENCRYPTED" in read_secret_file(SecretSource(path, key_label=where), _MAX_PRIVATE_KEY_BYTES):
-        raise UserError(f"{where}: {path} has a passphrase", fix="remove it with openssl pkey")
+        check_secret_file(
+            permissions=permissions,
+            path=path,
+            where=source.key_label,
+            acl=acl,
+            trusted_uids=(0, status.st_uid, os.geteuid(), *_find_service_uid()),
+        )
+        return read_limited(file, source.location, limit_bytes)
 
 
 def _is_on_pod_volume(path: str, status: os.stat_result) -> bool:

@@ -3,15 +3,21 @@
 import signal
 import sys
 
-from storage_model.errors import NotConfirmed
+from storage_model.errors import NotConfirmed, UserError
+from storage_model.process.user_files import read_limited, require_text
 from target.api.plan import Consent, Plan
-
-_MAX_TOKEN_LENGTH = 16 << 10
 
 
 def read_token(argument: str) -> str:
-    """Return the token that ``argument`` gives. "-" reads it from standard input, which other users cannot see."""
-    return sys.stdin.read(_MAX_TOKEN_LENGTH) if argument == "-" else argument
+    """Return the token that ``argument`` gives. Raises UserError.
+
+    "-" reads it from standard input, which other users cannot see.
+    """
+    if argument != "-":
+        return argument
+    if sys.stdin is None:
+        raise UserError("standard input is closed", fix="pipe the token into this command")
+    return require_text(read_limited(sys.stdin.buffer, "standard input"), "standard input")
 
 
 def can_ask() -> bool:

@@ -12,8 +12,9 @@ from typing import Self
 
 from storage_model.errors import UserError
 from storage_model.process.locations import default_state_dir, is_witness_dir
+from storage_model.process.user_files import read_text
 from storage_model.shell import format_command
-from target.configuration.config import ArrayConfig, assign_default_files, check_iqn, parse_toml, read_document
+from target.configuration.config import ArrayConfig, assign_default_files, check_iqn, parse_config_text, read_document
 from target.configuration.derivation import Sources, derive_config, keep_closed
 from target.configuration.lun_history import LunHistory, LunRecord, assign_numbers
 from target.configuration.options import apply_options, parse_volume_option
@@ -117,13 +118,8 @@ class ConfigSource:
         """Return the parsed ``config_file``, or an empty configuration. Raises UserError."""
         if not (name := self.config_file):
             return {}
-        try:
-            return parse_toml(Path(name).read_text(encoding="utf-8"), name)
-        except (OSError, UnicodeDecodeError) as error:
-            reason = error.strerror if isinstance(error, OSError) else "not UTF-8"
-            raise UserError(
-                f"{name}: {reason}", fix="give --config a TOML file, as pairvol config example prints"
-            ) from None
+        text = read_text(name, name, fix="give --config a TOML file, as pairvol config example prints")
+        return parse_config_text(text, name)
 
     def _load_sources(self, file: Document, files: SiteFiles) -> Sources:
         sources = Sources(file, files.load_record(), files.load_catalog().catalog)

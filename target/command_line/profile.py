@@ -10,15 +10,15 @@ from typing import Any
 from storage_model.errors import UserError, suggest_name
 from storage_model.options.address import Address, split_address
 from storage_model.options.secret import SecretSource
-from storage_model.options.toml_errors import explain_toml_error
+from storage_model.options.text import parse_toml
 from storage_model.process.secret_files import read_secret_file
+from storage_model.process.user_files import read_text
 from target.api.protocol import DEFAULT_API_PORT
 
 FROM_PROFILE = "the profile's arrays"
 """The default of --array if a profile applies."""
 API_SCHEME = "https://"
 _DEFAULT_NAME = "default"
-_MAX_PROFILE_BYTES = 64 << 10
 _EXAMPLE_FIX = "pairvol token add prints a valid profile on an array's machine"
 _KEYS = ("site", "url", "fingerprint", "token")
 
@@ -51,19 +51,9 @@ def find_profile(name: str | None = None) -> Path:
 
 def load_profile(path: Path) -> list[Endpoint]:
     """Return the arrays of a profile, in its order. Raises UserError, also if other users can read a secret."""
-    import tomllib  # most commands use no profile, and would start 4 ms later
-
-    text = ""
-    try:
-        with path.open("rb") as file:
-            text = file.read(_MAX_PROFILE_BYTES).decode()
-        document = tomllib.loads(text)
-    except OSError as error:
-        raise UserError(
-            f"profile {path}: {error.strerror}", fix="pairvol token add prints one on an array's machine"
-        ) from None
-    except (ValueError, RecursionError) as error:
-        raise explain_toml_error(error, text, f"profile {path}", _EXAMPLE_FIX) from None
+    where = f"profile {path}"
+    text = read_text(path, where, fix="pairvol token add prints one on an array's machine")
+    document = parse_toml(text, where, _EXAMPLE_FIX)
 
     entries = document.pop("arrays", None)
     if not isinstance(entries, list) or not entries or not all(isinstance(entry, dict) for entry in entries):
@@ -89,7 +79,7 @@ def _parse_array(path: Path, table: dict[str, Any]) -> Endpoint:
         raise UserError(f"profile {path}: fingerprint is not hexadecimal", fix=_EXAMPLE_FIX)
     if not re.fullmatch("[!-~]+", table["token"]):
         raise UserError(f"profile {path}: token must be one word", fix=_EXAMPLE_FIX)
-    read_secret_file(SecretSource(str(path), key_label="profile", separator=" "), 0)  # checks the file's mode
+    read_secret_file(SecretSource(str(path), key_label="profile", separator=" "))  # checks the file's mode
 
     remote = RemoteApi(_parse_url(path, table["url"]), bytes.fromhex(table["fingerprint"]), table["token"])
     return Endpoint(table["url"], remote, table["site"])

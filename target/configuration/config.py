@@ -5,7 +5,6 @@ value.
 """
 
 import re
-import tomllib
 from dataclasses import replace
 from functools import cached_property
 from hashlib import sha256
@@ -19,7 +18,7 @@ from storage_model.options.address import Address, split_address
 from storage_model.options.broker import Broker
 from storage_model.options.copy_priority import CopyPriority, parse_copy_priority
 from storage_model.options.sizes import format_exact_size, parse_size
-from storage_model.options.toml_errors import explain_toml_error
+from storage_model.options.text import parse_toml
 from storage_model.reservations.replicated import SECOND_ARRAY_PORT_OFFSET
 from storage_model.site_names import SiteNames
 from target.api.verification import DEFAULT_INTERVAL_SECONDS
@@ -282,13 +281,9 @@ def serial_from_iqn(iqn: str) -> str:
     return str(10_000 + int.from_bytes(sha256(iqn.encode()).digest()[:4], "big") % 90_000)
 
 
-def parse_toml(text: str, source: str) -> Document:
+def parse_config_text(text: str, source: str) -> Document:
     """Parse the ``text`` of the file ``source`` without validating it. Raises UserError."""
-    try:
-        return tomllib.loads(text)
-    except (ValueError, RecursionError) as error:  # RecursionError: deep nesting; ValueError: also a huge integer
-        fix = "correct that line; pairvol config example site-a prints a valid file"
-        raise explain_toml_error(error, text, source, fix) from None
+    return parse_toml(text, source, "pairvol config example site-a prints a valid file")
 
 
 def read_document(document: Document, source: str, credentials_directory: str | None = None) -> ArrayConfig:

@@ -6,30 +6,32 @@ files for the witness. Error messages name the configuration key or the file, ne
 
 import hashlib
 import logging
+import os
 import ssl
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from pathlib import Path
 
-from storage_model.errors import UserError, did_you_mean, fix_for_file
+from storage_model.errors import UserError, did_you_mean
 from storage_model.event_marks import STEP
 from storage_model.options.address import is_loopback
 from storage_model.options.secret import MIN_SECRET_BYTES, Secret
-from storage_model.process.secret_files import check_private_key, read_secret
+from storage_model.process.pem_files import read_pem, read_private_key
+from storage_model.process.secret_files import read_secret
+from storage_model.process.user_files import open_file, read_limited
 from storage_model.protocol.pair_cdb import name_shim
 from target.configuration.access import NO_AUTH, AccessConfig, AccountConfig, ChapConfig
 from target.configuration.config import ArrayConfig
 from target.configuration.monitoring import WebConfig
 from target.configuration.remote_copy import RemoteCopyConfig
-from target.configuration.schema import write_table
+from target.configuration.schema import Origin, write_table
 from target.configuration.volumes import VolumeConfig
 from target.configuration.witness import WitnessConfig
 from target.iscsi.access import AccessRule
 from target.iscsi.chap import ChapAccount
 from target.network.certificates import parse_certificates
 from target.network.key_pair import KeyPair
-from target.network.tls import load_key_pair, read_key_pair, read_pem
+from target.network.tls import load_key_pair
 from target.replication.link.tls import ARRAY_URI_PREFIX, LinkTls, names_array
 from target.replication.witness.store import NoWitness, WitnessClient
 from target.runtime.machine_identity import is_this_machine
@@ -144,16 +146,10 @@ def load_link_tls(link: RemoteCopyConfig, serial: str) -> LinkTls | None:
     if (config := link.tls) is None:
         return None
 
-    # Each file is first read alone, so that the error can name its key.
-    check_private_key(config.private_key_file, link.origin.label("private_key_file"))
-    for key, file in (("certificate_file", config.certificate_file), ("ca_file", config.ca_file)):
-        try:
-            Path(file).read_bytes()
-        except OSError as error:
-            raise UserError(f"{link.origin.label(key)}: {file}: {error.strerror}", fix=fix_for_file(error)) from None
-
+    own = _read_key_pair(config.certificate_file, config.private_key_file, link.origin)
+    trusted = read_pem(config.ca_file, link.origin.label("ca_file"))
     try:
-        tls = LinkTls.from_files(config.certificate_file, config.private_key_file, config.ca_file)
+        tls = LinkTls.from_pem(own, trusted)
     except (ssl.SSLError, ValueError) as error:
         files = f"{config.certificate_file}, {config.private_key_file}, {config.ca_file}"
         reason = getattr(error, "reason", None) or error
@@ -169,6 +165,11 @@ def load_link_tls(link: RemoteCopyConfig, serial: str) -> LinkTls | None:
             fix=f"use one with the subjectAltName URI:{ARRAY_URI_PREFIX}{serial}",
         )
     return tls
+
+
+def _read_key_pair(certificate_file: str, private_key_file: str, origin: Origin) -> KeyPair:
+    private_key = read_private_key(private_key_file, origin.label("private_key_file"))
+    return KeyPair(read_pem(certificate_file, origin.label("certificate_file")), private_key)
 
 
 log = logging.getLogger("pairvol.witness")
@@ -215,20 +216,17 @@ def load_witness_credentials(config: WitnessConfig) -> tuple[ssl.SSLContext | No
 
 
 def _read_witness_certificates(config: WitnessConfig) -> tuple[KeyPair | None, str | None]:
-    """Return the client's credentials and the trusted certificates, each None if not configured. Raises OSError."""
+    """Return the client's key pair and the trusted certificates, each None if not configured. Raises UserError."""
     own = config.key_pair
     if config.certificate_file is not None and config.private_key_file is not None:
-        own = read_key_pair(config.certificate_file, config.private_key_file)
-    return own, config.trusted if config.ca_file is None else read_pem(config.ca_file)
+        own = _read_key_pair(config.certificate_file, config.private_key_file, config.origin)
+    return own, config.trusted if config.ca_file is None else read_pem(config.ca_file, config.origin.label("ca_file"))
 
 
 def _load_tls_context(config: WitnessConfig) -> ssl.SSLContext:
     """Return the TLS context for connections to the witness. Raises UserError."""
-    if config.private_key_file is not None:
-        check_private_key(config.private_key_file, config.origin.label("private_key_file"))
-
+    own, trusted = _read_witness_certificates(config)
     try:
-        own, trusted = _read_witness_certificates(config)
         if trusted == "":  # the ssl module would trust the system's CAs instead
             raise ValueError("the CA file is empty")
         context = ssl.create_default_context(cadata=trusted and trusted.encode("ascii", "ignore").decode())
@@ -291,7 +289,7 @@ def digest_secrets(config: ArrayConfig) -> dict[str, bytes]:
     A reload notices new contents under an old name by these digests. Call this before the files are loaded, so that
     the next call detects a change in between.
     """
-    return {key: _digest(Path(file)) for key, file in _list_files(config)}
+    return {key: _digest(file) for key, file in _list_files(config)}
 
 
 def changed_secrets(old: Mapping[str, bytes], new: Mapping[str, bytes]) -> list[str]:
@@ -317,9 +315,8 @@ def _list_files(config: ArrayConfig) -> Iterator[tuple[str, str]]:
                 yield f"{key} of user {account.user}", account.secret.file
 
 
-def _digest(path: Path) -> bytes:
-    with suppress(OSError, ValueError):
-        if path.is_file():  # do not block on a FIFO
-            with path.open("rb") as file:
-                return hashlib.file_digest(file, "sha256").digest()
+def _digest(path: str) -> bytes:
+    if os.path.isfile(path):  # opening a FIFO would release its writer, whose data would then be lost
+        with suppress(UserError), open_file(path, path, may_be_pipe=False) as file:
+            return hashlib.sha256(read_limited(file, path)).digest()
     return b""

@@ -4,13 +4,11 @@ All of them use TLS 1.3, and none checks host names, because an address may chan
 identifies its server by a certificate that it trusts, or by the fingerprint in a token.
 """
 
-import os
 import ssl
 from pathlib import Path
 
+from storage_model.process.pem_files import anonymous_file
 from target.network.key_pair import KeyPair
-
-_MFD_CLOEXEC = 1
 
 
 def create_context(*, is_server: bool, own: KeyPair | None = None, trusted: str | None = None) -> ssl.SSLContext:
@@ -35,25 +33,11 @@ def create_context(*, is_server: bool, own: KeyPair | None = None, trusted: str 
 
 
 def load_key_pair(context: ssl.SSLContext, own: KeyPair) -> None:
-    """Make ``context`` present ``own``. Raises ssl.SSLError or OSError.
-
-    The ssl module reads keys only from files. An anonymous file keeps the key off the disk, which may be full.
-    """
-    import ctypes  # conda-forge's builds of Python lack os.memfd_create
-
-    descriptor = ctypes.CDLL(None, use_errno=True).memfd_create(b"pairvol-key", _MFD_CLOEXEC)
-    if descriptor < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    with open(descriptor, "wb", buffering=0) as file:
-        file.write(f"{own.certificate}\n{own.private_key}".encode())
-        context.load_cert_chain(f"/proc/self/fd/{descriptor}", password="")
+    """Make ``context`` present ``own``. Raises ssl.SSLError or OSError."""
+    with anonymous_file(f"{own.certificate}\n{own.private_key}") as path:
+        context.load_cert_chain(path, password="")
 
 
 def read_pem(file: str) -> str:
-    """Return the text of a PEM file, without the characters that are not ASCII, as in a comment. Raises OSError."""
+    """Return the text of a PEM file in the state directory. Raises OSError."""
     return Path(file).read_text(encoding="ascii", errors="ignore")
-
-
-def read_key_pair(certificate_file: str, private_key_file: str) -> KeyPair:
-    """Return the contents of two PEM files. Raises OSError."""
-    return KeyPair(read_pem(certificate_file), read_pem(private_key_file))

@@ -60,9 +60,9 @@ COROUTINE_ASYNCIO = frozenset(
     InvalidStateError Lock LifoQueue PriorityQueue Queue QueueEmpty QueueFull QueueShutDown Semaphore Task TaskGroup
     create_task current_task gather shield wait""".split()
 )
-PURE_THIRD_PARTY = frozenset({"construct", "crc32c", "msgspec", "pyscsi"})
+PURE_THIRD_PARTY = frozenset({"construct", "crc32c", "msgspec", "pyscsi", "webencodings"})
 IMPURE_THIRD_PARTY = ("pyscsi.pyiscsi", "pyscsi.pyscsi.scsi_device")
-STORAGE_MODEL_THIRD_PARTY = frozenset({"construct", "crc32c", "msgspec"})
+STORAGE_MODEL_THIRD_PARTY = frozenset({"construct", "crc32c", "msgspec", "webencodings"})
 PROCESS_PACKAGE = "storage_model.process"
 """Process infrastructure shared by all programs, and the only package in storage_model that does I/O."""
 PROCESS_THIRD_PARTY = frozenset({"aiohappyeyeballs", "aiomqtt"})

@@ -5,14 +5,14 @@ from pathlib import Path
 from target.assembly.config_source import ConfigSource
 from target.cli.check import check_start
 from target.command_line.array_options import parse_array_arguments
-from target.configuration.config import ArrayConfig, parse_toml, read_document
+from target.configuration.config import ArrayConfig, parse_config_text, read_document
 from target.migrations.state.conversion import WrittenConfiguration
 from target.state.stored_format import plan_conversion
 
 
 def parse_config(text: str, source: str, credentials_directory: str | None = None) -> ArrayConfig:
     """Parse and validate the TOML ``text`` of a configuration file. Raises UserError."""
-    config = read_document(parse_toml(text, source), source, credentials_directory)
+    config = read_document(parse_config_text(text, source), source, credentials_directory)
     config.check()
     return config
 

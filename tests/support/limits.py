@@ -7,6 +7,7 @@ from storage_model.options.sizes import MAX_SIZE_BYTES, format_bytes
 from storage_model.pair.agreement import MAX_GROUP_PAIRS
 from storage_model.pair.record import MAX_PAIRED_BYTES
 from storage_model.process.tcp import HTTP_CONNECTION_LIMITS
+from storage_model.process.user_files import MAX_FILE_BYTES
 from storage_model.reservations.persistent import MAXIMUM_REGISTRATIONS
 from storage_model.snapshot import MAX_RETAINED_SNAPSHOTS, MAX_SNAPSHOTS
 from target.api.protocol import MAX_REQUEST_BYTES
@@ -17,10 +18,13 @@ from target.backup.source.job import MAX_TRANSFERS_PER_VAULT
 from target.backup.vault.archive import MAX_STORED_VOLUMES
 from target.backup.vault.vault import MAX_BACKUPS, MAX_POINTS
 from target.ceph.record import MAX_GATEWAYS
+from target.cli.commands.witness import MAX_WITNESS_FILE_BYTES
 from target.configuration.portals import MAX_PORTAL_GROUPS, MAX_PORTALS
 from target.configuration.rules import MAX_ACCESS_RULES, MAX_SCHEDULES, MAX_TOKENS, MAX_VOLUMES
 from target.configuration.volumes import MAX_LUN, MAX_NAME_LENGTH
 from target.configuration.witness import MAX_ENDPOINTS
+from target.emulator.control.http_control import MAX_TEXT_BYTES
+from target.emulator.device_profiles.files import MAX_PROFILE_BYTES
 from target.events.history import MAX_EVENTS
 from target.iscsi.events import Limits
 from target.management.setup.site_directory import MAX_TOKENS as MAX_JOIN_TOKENS
@@ -87,6 +91,10 @@ LIMITS = {
     "management": {
         "API tokens": f"{MAX_TOKENS:,}",
         "Size of an API request": _size(MAX_REQUEST_BYTES),
+        "Size of a configuration, client profile, certificate, key or token file": _size(MAX_FILE_BYTES),
+        "Size of each file of `pairvol witness set`": _size(MAX_WITNESS_FILE_BYTES),
+        "Size of a device profile, and of each dump that it names": _size(MAX_PROFILE_BYTES),
+        "Size of the text in a request to `--fault-control`": _size(MAX_TEXT_BYTES),
         "Valid join tokens; a further one invalidates the oldest": f"{MAX_JOIN_TOKENS:,}",
         "Connections to the web UI; a further one closes an old one": f"{HTTP_CONNECTION_LIMITS[0]:,}",
         "Events of each site in the history; the oldest are dropped": f"{MAX_EVENTS:,}",

@@ -11,6 +11,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import NameOID
 
+from target.network.key_pair import KeyPair
+from target.replication.link.tls import LinkTls
+
 DAY = datetime.timedelta(days=1)
 
 
@@ -24,6 +27,11 @@ class CertificateFiles:
 
     def paths(self) -> tuple[str, str, str]:
         return str(self.certificate), str(self.private_key), str(self.ca)
+
+    def load(self) -> LinkTls:
+        return LinkTls.from_pem(
+            KeyPair(self.certificate.read_text(), self.private_key.read_text()), self.ca.read_text()
+        )
 
     def toml(self) -> str:
         certificate, private_key, ca = self.paths()

@@ -78,5 +78,5 @@ async def two_ends(tls: tuple[LinkTls, LinkTls] | None = None) -> AsyncIterator[
 
 def certificates(directory: Path) -> tuple[LinkTls, LinkTls]:
     authority = Authority(directory)
-    a, b = (LinkTls.from_files(*authority.issue(f"array-{serial}", serial).paths()) for serial in ENDS)
+    a, b = (authority.issue(f"array-{serial}", serial).load() for serial in ENDS)
     return a, b

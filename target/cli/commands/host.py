@@ -66,7 +66,7 @@ class _ExtendNames(argparse.Action):
 def _add_common_arguments(parser: argparse.ArgumentParser, volume_help: str) -> None:
     text = "the host's initiator name, from /etc/iscsi/initiatorname.iscsi"
     text += "; commands other than host add also accept its part after the colon"
-    parser.add_argument("name", type=lambda line: line.removeprefix("InitiatorName="), metavar="IQN", help=text)
+    parser.add_argument("name", type=lambda line: line.strip().removeprefix("InitiatorName="), metavar="IQN", help=text)
     parser.add_argument(
         "--volume", dest="volumes", action=_ExtendNames, nargs="+", default=[], metavar="VOLUME", help=volume_help
     )

@@ -18,11 +18,12 @@ from storage_model.errors import UserError
 from storage_model.options.address import ISCSI_PORT, Address
 from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag, broker_from_arguments
 from storage_model.options.secret import SecretSource
-from storage_model.options.token import MAX_SHIM_TOKEN_BYTES, ShimToken
+from storage_model.options.token import ShimToken
 from storage_model.process.memory_pressure import become_io_flusher
 from storage_model.process.secret_files import read_secret_file
 from storage_model.process.service import configure_logging
 from storage_model.process.standard_streams import non_blocking_streams
+from storage_model.process.user_files import require_text
 from storage_model.shell import format_command
 from target.api.prompt import read_token
 from target.cli.systemd import INSTALLED_UNITS, SHIM_SERVICE, install_file
@@ -139,7 +140,7 @@ def _read_token(args: argparse.Namespace) -> ShimToken | None:
     if args.token is not None:
         raise UserError("--token-file cannot be combined with TOKEN", fix="omit one of them")
     source = SecretSource(args.token_file, key_label="--token-file", separator=" ")
-    return ShimToken.decode(read_secret_file(source, MAX_SHIM_TOKEN_BYTES).decode(errors="replace"))
+    return ShimToken.decode(require_text(read_secret_file(source), source.location))
 
 
 def _install_service(config: ShimConfig, *, is_quiet: bool) -> None:

@@ -5,13 +5,14 @@ import asyncio
 import os
 from pathlib import Path
 
-from storage_model.errors import UserError, fix_for_file
+from storage_model.errors import UserError
 from storage_model.options.secret import SecretSource
 from storage_model.options.token import WitnessToken
 from storage_model.process.locations import default_witness_dir
 from storage_model.process.secret_files import read_secret_file
 from storage_model.process.service import configure_logging, is_service
 from storage_model.process.standard_streams import non_blocking_streams, print_checked
+from storage_model.process.user_files import open_file, read_limited, require_text
 from storage_model.shell import format_command
 from target.api.commands.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult
 from target.api.plan import Loss, LossKind, Plan
@@ -24,7 +25,8 @@ from target.command_line.command import LocalCommand
 from target.command_line.confirmation import add_confirmations, read_consent
 from target.management.setup.options import WITNESS_PORT
 
-_MAX_FILE_BYTES = 16 << 10
+MAX_WITNESS_FILE_BYTES = 16 << 10
+"""The limit for each file of ``witness set``, because one API request carries them all."""
 _ETCD_OPTIONS = ("ca", "certificate", "private_key", "user", "password_file", "keep_credentials")
 
 
@@ -169,24 +171,11 @@ def _read(option: str, path: str | None, *, is_secret: bool = False) -> str | No
     if path is None:
         return None
 
-    try:
-        if is_secret:
-            data = read_secret_file(SecretSource(path, key_label=option), _MAX_FILE_BYTES + 1)
-        else:
-            with Path(path).open("rb") as file:
-                data = file.read(_MAX_FILE_BYTES + 1)
-
-        if len(data) > _MAX_FILE_BYTES:
-            raise UserError(
-                f"{option}: {path} is larger than {_MAX_FILE_BYTES >> 10} KiB", fix="remove what is not needed"
-            )
-        return data.decode()
-    except OSError as error:
-        raise UserError(f"{option}: {path}: {error.strerror}", fix=fix_for_file(error)) from None
-    except UnicodeDecodeError:
-        raise UserError(
-            f"{option}: {path} is not UTF-8 text", fix="certificates and keys must be in PEM format"
-        ) from None
+    source = SecretSource(path, key_label=option)
+    if is_secret:
+        return require_text(read_secret_file(source, MAX_WITNESS_FILE_BYTES), source.location)
+    with open_file(path, source.location) as file:
+        return require_text(read_limited(file, source.location, MAX_WITNESS_FILE_BYTES), source.location)
 
 
 def _format(result: WitnessResult) -> str:

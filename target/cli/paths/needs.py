@@ -3,7 +3,6 @@
 import os
 import re
 import stat
-import tomllib
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -11,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from storage_model.errors import UserError
+from storage_model.options.text import parse_toml
 from storage_model.process.locations import SECRETS_DIRECTORY, SITE_RECORD_FILE
 from target.cli.paths.permissions import PathUse, ServiceAccount, read_trusted_text
 
@@ -74,9 +74,10 @@ def list_config_needs(account: ServiceAccount, path: str) -> list[Need] | None:
         return []
 
     needs = [Need(path, PathUse.INPUT)]
+    text = read_trusted_text(account, path)
     try:
-        document = tomllib.loads(read_trusted_text(account, path))
-    except tomllib.TOMLDecodeError:  # the array reports that
+        document = parse_toml(text, path, example="")
+    except UserError:  # the array reports that
         return None
 
     for table in _list_tables(document):

@@ -23,13 +23,13 @@ from pathlib import Path, PurePath
 
 from storage_model.errors import UserError
 from storage_model.formats import Stored
+from storage_model.options.text import decode_text
+from storage_model.process.user_files import read_limited
 from storage_model.shell import format_command
 from target.cli.paths.acl import ACL_XATTR, READ, SEARCH, WRITE, get_user_permissions, set_user_permissions
 from target.cli.paths.resolution import Node, Resolution, resolve
 from target.volumes.block_device import is_missing_device
 from target.volumes.companion_files import ATOMIC_LOG_SUFFIX, KEY_SUFFIX, SIDE_DIRECTORY_SUFFIX, mark_as_placeholder
-
-_MAX_TEXT_BYTES = 16 << 20
 
 
 class PathUse(StrEnum):
@@ -349,8 +349,8 @@ def read_trusted_text(account: ServiceAccount, path: str) -> str:
                 fix="move it to a directory of root",
             )
 
-        with open(node.alias, encoding="utf-8", errors="replace") as file:
-            return file.read(_MAX_TEXT_BYTES)
+        with open(node.alias, "rb") as file:
+            return decode_text(read_limited(file, path), "replace")
 
 
 def _read_acl(node: Node) -> bytes:

@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager, closing
 from dataclasses import asdict
 from difflib import get_close_matches
 from functools import partial
+from io import BytesIO
 
 from aiohttp import web
 
@@ -21,6 +22,7 @@ from storage_model.options.sizes import parse_size
 from storage_model.process.input_throttle import lift_throttle
 from storage_model.process.listening_sockets import describe_listen_error
 from storage_model.process.tcp import listen
+from storage_model.process.user_files import read_limited, require_text
 from storage_model.requests import RequestKind
 from storage_model.volume import VolumeError
 from target.api.protocol import JsonObject
@@ -54,6 +56,7 @@ _QUERY_PARAMETERS = {
     "GET .*/blocks/.+": ("blocks", "use ?blocks=N"),
 }
 """The only query parameter of the requests that match a pattern, and the advice for any other."""
+MAX_TEXT_BYTES = 4 << 20
 _PORT_SETTINGS = "alua|redirect|down|up"
 
 
@@ -352,10 +355,8 @@ class ArrayResources:
 
 async def read_text(request: web.Request) -> str:
     """Return the request body without surrounding white space. Raises UserError."""
-    try:
-        return (await request.read()).decode().strip()
-    except UnicodeDecodeError:
-        raise UserError("the request body must be UTF-8 text") from None
+    where = "the request body"
+    return require_text(read_limited(BytesIO(await request.read()), where, MAX_TEXT_BYTES), where).strip()
 
 
 def _parse_number(text: str, name: str) -> int:

@@ -1,18 +1,17 @@
 """The loading of a device profile, and of the dumps that it names. [IO]"""
 
-import codecs
 import re
-import tomllib
 from pathlib import Path
 
 from storage_model.errors import UserError
-from storage_model.options.toml_errors import explain_toml_error
+from storage_model.options.text import decode_text, parse_toml
+from storage_model.process.user_files import open_file, read_limited
 from target.configuration.schema import Origin, read_table
 from target.emulator.device_profiles.dumps import read_dump
 from target.emulator.device_profiles.profile import DeviceProfile
 
 SHIPPED = {name: Path(__file__).with_name(f"{name}.toml") for name in ("tgt", "lio", "scsi_debug")}
-_MAX_FILE_BYTES = 1 << 20
+MAX_PROFILE_BYTES = 1 << 20
 _REPLY_KEYS = ("inquiry", "capacity", "vpd", "mode", "changeable", "commands")
 _FILE_NAME = re.compile(r"\S{0,255}[./]\S{1,255}")
 
@@ -21,11 +20,7 @@ def load_device_profile(name: str, where: str) -> DeviceProfile:
     """Read a shipped profile or a file, and the dump that each ``KEY_file`` in it names. Raises UserError."""
     path = SHIPPED.get(name, Path(name))
     text = _read_text(path, where, f"give {', '.join(SHIPPED)} or a file from pairvol capture")
-    try:
-        values = tomllib.loads(text)
-    except (ValueError, RecursionError) as error:
-        fix = 'correct that line; a device profile names a dump like this: vpd_file = "vpd.txt"'
-        raise explain_toml_error(error, text, name, fix) from None
+    values = parse_toml(text, name, 'a device profile names a dump like this: vpd_file = "vpd.txt"')
     if not values:  # as a failed capture leaves it
         raise UserError(f"{where}: {path} is empty", fix="write it with pairvol capture, or name a dump in it")
 
@@ -49,18 +44,9 @@ def load_device_profile(name: str, where: str) -> DeviceProfile:
 
 def _read_text(path: Path, where: str, fix: str) -> str:
     """Return the text of a file, or the bytes of a binary file in hexadecimal."""
-    try:
-        if path.stat().st_size <= _MAX_FILE_BYTES and path.is_file():
-            return _decode(path.read_bytes())
-        reason = "not a regular file of at most 1 MiB"
-    except (OSError, ValueError) as error:
-        reason = str(error.strerror) if isinstance(error, OSError) else "not a valid path"
-    raise UserError(f"{where}: {path}: {reason}", fix=fix)
+    where = f"{where}: {path}"
+    with open_file(path, where, fix=fix, may_be_pipe=False) as file:  # a running array must not wait for a pipe
+        content = read_limited(file, where, MAX_PROFILE_BYTES)
 
-
-def _decode(content: bytes) -> str:
-    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # as PowerShell writes it
-        return content.decode("utf-16", "replace")
-    if b"\0" in content[:8]:  # every reply has a zero in its header
-        return content.hex()
-    return content.decode("utf-8-sig", "replace")
+    text = decode_text(content, "replace")  # the ASCII column of a dump may have any bytes
+    return content.hex() if "\0" in text[:8] else text  # every reply has a zero in its header

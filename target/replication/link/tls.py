@@ -19,7 +19,7 @@ from typing import Any
 from storage_model.volume import Buffer
 from target.network.certificates import generate_self_signed, parse_certificates
 from target.network.key_pair import KeyPair
-from target.network.tls import create_context, read_key_pair, read_pem
+from target.network.tls import create_context
 
 ARRAY_URI_PREFIX = "urn:pairvol:array:"
 _MAX_JOINED_BYTES = 32 << 10
@@ -52,11 +52,6 @@ class LinkTls:
 
         certificate, *_ = parse_certificates(own.certificate)
         return cls(client_context, server_context, certificate, parse_certificates(trusted))
-
-    @classmethod
-    def from_files(cls, certificate_file: str, private_key_file: str, ca_file: str) -> "LinkTls":
-        """Like :meth:`from_pem`, with PEM files. Also raises OSError."""
-        return cls.from_pem(read_key_pair(certificate_file, private_key_file), read_pem(ca_file))
 
 
 class TlsStream:

@@ -57,6 +57,15 @@ def test_script_for_another_host_names_the_failed_step() -> None:
     assert result.returncode == 1 and "failed to check the host: " in result.stderr
 
 
+@pytest.mark.parametrize(("ending", "is_accepted"), [("\n", True), ("\r\n", True), ("2\r\n", False)])
+def test_initiator_name_may_end_with_cr_lf(tmp_path: Path, ending: str, is_accepted: bool) -> None:
+    host = make_host(BERLIN)
+    (tmp_path / "name").write_text(f"InitiatorName={host.name}{ending}")
+    script = replace_steps(host, "id() { echo 0; }; iscsiadm() { :; }; udevadm() { :; }; step=a; check_host")
+    result = run_sh(script.replace("/etc/iscsi/initiatorname.iscsi", str(tmp_path / "name")))
+    assert ("has another name" not in result.stderr) == is_accepted
+
+
 @pytest.mark.parametrize("secret", ["-abc", "a;echo b", "a'\"$(echo b)", "a\necho b\x1b[2J"])
 def test_secret_reaches_the_shell_unchanged(secret: str) -> None:
     script = replace_steps(replace(make_host(BERLIN), chap=Account("user", secret)), 'printf %s "$chap_secret"')

@@ -246,7 +246,7 @@ def test_directory_or_fifo_as_secret_file_is_rejected(tmp_path: Path) -> None:
     fifo = tmp_path / "fifo"
     os.mkfifo(fifo, 0o600)
     for path in (tmp_path, fifo):
-        with pytest.raises(UserError, match=r"is not a regular file; name a file"):
+        with pytest.raises(UserError, match=r"; name a file, not a"):
             read_secret(source(path))
 
 

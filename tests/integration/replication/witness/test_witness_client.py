@@ -15,7 +15,6 @@ import pytest
 from storage_model.options.secret import Secret
 from target.emulator.faults.proxy import CutMode, LinkProxy
 from target.network.certificates import parse_certificates
-from target.network.tls import read_pem
 from target.replication.witness import cluster, member
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials, EtcdMember
@@ -216,7 +215,7 @@ async def test_distant_etcd_with_tls_needs_a_new_login_only_if_the_token_is_inva
     creates = (store.create_guarded(f"pairvol/r{number}", "a", "pairvol/mark", "1") for number in range(256))
     assert set(await asyncio.gather(*creates)) == {GuardedResult("1", "a")}
     assert sent == ["auth/authenticate", "kv/txn", "kv/txn"]
-    assert [*store.certificates.values()] == [[*parse_certificates(read_pem(str(files.certificate)))]]
+    assert [*store.certificates.values()] == [[*parse_certificates(files.certificate.read_text())]]
 
     path.delay = 0.0
 

@@ -2,7 +2,6 @@
 
 import datetime
 import ssl
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -12,12 +11,8 @@ from target.network.key_pair import KeyPair
 from target.replication.link.tls import LinkTls, TlsStream, generate_certificate
 
 
-def load(folder: Path, own: KeyPair, *trusted: KeyPair) -> LinkTls:
-    texts = {"own.pem": own.certificate, "own.key": own.private_key}
-    texts["peer.pem"] = "".join(each.certificate for each in trusted)
-    for name, text in texts.items():
-        (folder / name).write_text(text)
-    return LinkTls.from_files(*(str(folder / name) for name in texts))
+def load(own: KeyPair, *trusted: KeyPair) -> LinkTls:
+    return LinkTls.from_pem(own, "".join(each.certificate for each in trusted))
 
 
 def shake_hands(dialer: LinkTls, listener: LinkTls) -> tuple[TlsStream, TlsStream]:
@@ -28,27 +23,27 @@ def shake_hands(dialer: LinkTls, listener: LinkTls) -> tuple[TlsStream, TlsStrea
     return ends
 
 
-def test_old_and_new_certificate_are_both_accepted_while_pinned(tmp_path: Path) -> None:
+def test_old_and_new_certificate_are_both_accepted_while_pinned() -> None:
     listener = generate_certificate("b")
     old = generate_certificate("a")
     new = generate_certificate("a")
     for dialer in (old, new):
-        client, server = shake_hands(load(tmp_path, dialer, listener), load(tmp_path, listener, old, new))
+        client, server = shake_hands(load(dialer, listener), load(listener, old, new))
         assert client.find_mismatch("b") is None and server.find_mismatch("a") is None
 
 
-def test_certificate_that_is_not_pinned_is_rejected(tmp_path: Path) -> None:
+def test_certificate_that_is_not_pinned_is_rejected() -> None:
     listener = generate_certificate("b")
     old = generate_certificate("a")
     new = generate_certificate("a")
     with pytest.raises(ssl.SSLCertVerificationError):
-        shake_hands(load(tmp_path, old, listener), load(tmp_path, listener, new))
+        shake_hands(load(old, listener), load(listener, new))
 
 
-def test_certificate_from_a_clock_in_2012_is_valid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_certificate_from_a_clock_in_2012_is_valid(monkeypatch: pytest.MonkeyPatch) -> None:
     listener = generate_certificate("b")
     clock = SimpleNamespace(now=lambda zone: datetime.datetime(2012, 1, 1, tzinfo=zone))
     monkeypatch.setattr(certificates, "datetime", SimpleNamespace(datetime=clock, UTC=datetime.UTC))
     dialer = generate_certificate("a")
-    _, server = shake_hands(load(tmp_path, dialer, listener), load(tmp_path, listener, dialer))
+    _, server = shake_hands(load(dialer, listener), load(listener, dialer))
     assert server.find_mismatch("a") is None

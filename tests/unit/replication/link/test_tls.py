@@ -66,7 +66,7 @@ def authority(tmp_path: Path) -> Authority:
 
 
 def tls_of(authority: Authority, serial: str | None, **validity: int) -> LinkTls:
-    return LinkTls.from_files(*authority.issue(f"array-{serial}", serial, **validity).paths())
+    return authority.issue(f"array-{serial}", serial, **validity).load()
 
 
 async def test_frames_of_every_size_go_both_ways(authority: Authority) -> None:

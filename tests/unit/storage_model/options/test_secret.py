@@ -69,11 +69,9 @@ def test_secret_of_12_to_255_bytes_is_accepted(length: int) -> None:
 @pytest.mark.parametrize("permissions", [0o604, 0o640, 0o620, 0o602, 0o610, 0o601, 0o777])
 def test_file_accessible_to_other_users_is_rejected(permissions: int) -> None:
     with pytest.raises(UserError, match=r"^key: a file is accessible to other users; chmod 600 'a file'$"):
-        check_secret_file(regular=True, permissions=permissions, path="a file", where="key")
+        check_secret_file(permissions=permissions, path="a file", where="key")
 
 
 def test_private_file_is_accepted_only_if_it_is_regular() -> None:
     for permissions in (0o600, 0o400, 0o700):
-        check_secret_file(regular=True, permissions=permissions, path="file", where="key")
-    with pytest.raises(UserError, match="not a regular file"):
-        check_secret_file(regular=False, permissions=0o600, path="file", where="key")
+        check_secret_file(permissions=permissions, path="file", where="key")

@@ -55,7 +55,7 @@ def test_bad_certificate_or_key_file_is_rejected(tmp_path: Path) -> None:
     no_pem = write(tmp_path / "no.pem", b"x")
     assert (
         refusal("mqtts://h", ca_file="nowhere")
-        == "--broker-ca-file: nowhere: No such file or directory; name a readable file in PEM format"
+        == "--broker-ca-file: nowhere: No such file or directory; correct the path, or create what is missing"
     )
     assert refusal("mqtts://h", ca_file=no_pem).startswith(f"--broker-ca-file: {no_pem}: NO_CERT")
     files = Authority(tmp_path).issue("own", None)

@@ -40,7 +40,7 @@ def acl(*extra: tuple[int, int, int], uid: int = SERVICE_UID) -> bytes:
 
 
 def check(permissions: int, value: bytes) -> None:
-    check_secret_file(regular=True, permissions=permissions, path="f", where="k", acl=value, trusted_uids=[SERVICE_UID])
+    check_secret_file(permissions=permissions, path="f", where="k", acl=value, trusted_uids=[SERVICE_UID])
 
 
 def set_acl(path: Path, value: bytes, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,125 @@
+"""Files that users name: text from Windows, binary secrets, pipes, and files that are far too large."""
+
+import io
+import os
+import sys
+
+import pytest
+
+from storage_model.errors import UserError
+from storage_model.options.broker import parse_broker
+from storage_model.options.secret import SecretSource
+from storage_model.process.mqtt_connection import _make_tls_context
+from storage_model.process.pem_files import read_pem, read_private_key
+from storage_model.process.secret_files import read_secret
+from storage_model.process.user_files import read_text
+from target.api.prompt import read_token
+from target.command_line.profile import load_profile
+from target.configuration.credentials import digest_secrets, load_secrets
+from target.emulator.device_profiles.files import SHIPPED, load_device_profile
+from tests.support.configuration import parse_config
+from tests.support.link_certificates import Authority
+
+from_windows = pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+
+
+def encode(text, encoding):
+    return ("\ufeff" + text.replace("\n", "\r\n")).encode(encoding)
+
+
+def write(path, data):
+    path.write_bytes(data)
+    path.chmod(0o600)
+    return str(path)
+
+
+@from_windows
+def test_text_from_windows_equals_clean_text(tmp_path, encoding):
+    assert read_text(write(tmp_path / "f", encode("a\n# Zürich\n", encoding)), "f") == "a\n# Zürich\n"
+
+
+@pytest.mark.parametrize("mark", [b"", b"\xef\xbb\xbf"])
+def test_other_encoding_is_refused_with_its_line(tmp_path, mark):
+    with pytest.raises(UserError, match=r"^f: line 3 is not UTF-8 text; save"):
+        read_text(write(tmp_path / "f", mark + b"a\r\nb\r\n\xfc\r\n"), "f")
+
+
+def test_pipe_is_read():
+    reader, writer = os.pipe()
+    os.write(writer, b"piped\n")
+    os.close(writer)
+    with open(reader, "rb"):
+        assert read_text(f"/dev/fd/{reader}", "f") == "piped\n"
+
+
+@from_windows
+@pytest.mark.parametrize("secret", ["twelve chars", "Grüße aus Köln", "очень секретно", "x" * 255])
+@pytest.mark.parametrize("ending", ["", "\n"])
+def test_secret_from_windows_equals_the_clean_one(tmp_path, encoding, secret, ending):
+    source = SecretSource(write(tmp_path / "f", encode(secret + ending, encoding)))
+    assert read_secret(source).value == secret.encode()
+
+
+@pytest.mark.parametrize("mark", [b"", b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"])
+@pytest.mark.parametrize("rest", [bytes(range(16)), bytes(range(200, 215)), b"a\r\nb\rc" + b"\x8c" * 8])
+def test_binary_secret_keeps_its_bytes_even_if_it_starts_like_a_mark(tmp_path, mark, rest):
+    assert read_secret(SecretSource(write(tmp_path / "f", mark + rest))).value == mark + rest
+
+
+@pytest.mark.parametrize("data", [b"\xff\xfeabcdefghijkl", b"first line\r\nsecond line"])
+def test_secret_that_only_happens_to_decode_keeps_its_bytes(tmp_path, data):
+    assert read_secret(SecretSource(write(tmp_path / "f", data))).value == data
+
+
+@from_windows
+def test_token_from_windows_is_read_from_standard_input(monkeypatch, encoding):
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(encode("pv1abc\n", encoding))))
+    assert read_token("-") == "pv1abc\n"
+
+
+@from_windows
+def test_certificates_from_windows_are_loaded(tmp_path, encoding):
+    files = Authority(tmp_path).issue("client", "1")
+    for path in (files.certificate, files.private_key, files.ca):
+        path.write_bytes(encode(f"# Zürich\n{path.read_text()}", encoding))
+    keys = dict(zip(("certificate_file", "private_key_file", "ca_file"), files.paths(), strict=True))
+    assert _make_tls_context(parse_broker("mqtts://h", keys)).cert_store_stats()["x509"] == 1
+
+
+@from_windows
+def test_profiles_from_windows_are_loaded(tmp_path, encoding):
+    text = '[[arrays]]\nsite = "a"\nurl = "https://a"\nfingerprint = "00"\ntoken = "t"\n'
+    write(tmp_path / "client.toml", encode(text, encoding))
+    assert load_profile(tmp_path / "client.toml")[0].remote.token == "t"
+
+    device = write(tmp_path / "device.toml", encode(SHIPPED["tgt"].read_text(), encoding))
+    assert load_device_profile(device, "") == load_device_profile("tgt", "")
+
+
+def test_binary_dump_keeps_its_bytes_even_if_it_starts_like_a_mark(tmp_path):
+    write(tmp_path / "capacity.bin", bytes.fromhex("feffffff00000200"))
+    binary = write(tmp_path / "binary.toml", b'capacity_file = "capacity.bin"')
+    text = write(tmp_path / "text.toml", b'capacity = "feffffff00000200"')
+    assert load_device_profile(binary, "") == load_device_profile(text, "")
+
+
+@pytest.fixture
+def image(tmp_path):
+    """A disk image that would fit in no memory, and take hours to read."""
+    path = write(tmp_path / "disk.img", b"")
+    os.truncate(path, 1 << 40)
+    return path
+
+
+@pytest.mark.parametrize("read", [read_text, read_pem, read_private_key, load_device_profile])
+def test_disk_image_is_refused_at_once(image, read):
+    with pytest.raises(UserError, match=r"larger than the limit of \d+ MiB"):
+        read(image, "key")
+
+
+def test_disk_image_that_a_configuration_names_is_refused_at_once(image):
+    text = f'[array]\n[[volumes]]\nname = "v"\nsize = "1M"\n[http]\nlisten = "[::1]:1"\ntoken_file = "{image}"'
+    config = parse_config(text, "f.toml")
+    assert digest_secrets(config) == {"http.token_file": b""}
+    with pytest.raises(UserError, match=r"http.token_file: .*disk.img: larger than"):
+        load_secrets(config)
