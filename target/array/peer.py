@@ -577,11 +577,12 @@ class Peer:
         """Return the array identity that the peer must present when it connects, or None if any is acceptable.
 
         While any pair exists or has a state change in doubt, only the array that it was created with is accepted.
+        The stored identity is "" if that array is known, but is about to get a new one.
         """
         if self.replacement.is_in_progress:
             return _NO_ARRAY
         paired = any(replica.role is not PairRole.SMPL or replica.is_in_doubt for replica in self.replicas)
-        return self._peer_identity if paired or self.offline_pairs else None
+        return (self._peer_identity or None) if paired or self.offline_pairs else None
 
     def _add_history(self, hello: Hello) -> Hello:
         """Return ``hello`` with the stored facts from which the peer decides whether to accept this array."""

@@ -16,6 +16,7 @@ from target.migrations.state.steps import STATE_CHAIN, identify_unnumbered
 from target.state.metadata_database import RECREATE_HINT, describe_unusable
 from target.state.reserve import lending_reserve
 from target.volumes.two_pass_copy import has_log, leave_empty_log
+from target.volumes.volume_identity import write_volume_id
 
 log = logging.getLogger("pairvol.array")
 
@@ -105,7 +106,7 @@ def commit_conversion(state: StateConversion) -> None:
         with lending_reserve(state.path):
             path.touch(mode=0o600)
             with closing(sqlite3.connect(path)) as database:
-                journal.commit(state, database)
+                journal.commit(state, database, write_volume_id)
     except (sqlite3.Error, OSError) as error:
         raise UserError(
             f"state directory {state.path}: its conversion has stopped, and nothing is lost: {error}",

@@ -10,7 +10,10 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
+from storage_model.errors import UserError
+
 JsonObject: TypeAlias = dict[str, Any]
+USE_LAST_CONFIGURATION = "start the array once with the volumes and pairs that it last had"
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,27 +26,28 @@ class WrittenVolume:
     path: Path | None
     """The file that this release would open."""
     volume_id: str
-    """The ID of that file, or "" if there is no file."""
+    """The ID that this file has, or ""."""
     pair: str
     """The name of its pair, or ""."""
     pair_parameters: JsonObject
-    """The keys block_length, physical, provisioning, quorum, group and peer_serial, if it has a pair."""
+    """Of its pair: volume_name, block_length, physical, provisioning, quorum, group, peer_serial and active_active."""
 
 
 @dataclass(frozen=True, slots=True)
 class WrittenConfiguration:
-    """The facts that the oldest format left to the configuration. ``iqn`` is "" if the user has given none."""
+    """The facts that the oldest formats left to the configuration. ``iqn`` is "" if the user has given none."""
 
     iqn: str
     volumes: tuple[WrittenVolume, ...]
 
 
 class FileChange(NamedTuple):
-    """The creation or replacement of the file ``name`` with ``data``, its move to ``new_name``, or else its removal."""
+    """A change of the file ``name``, which has at most one further field. Without any, the file is removed."""
 
     name: str
     data: bytes | None = None
     new_name: str | None = None
+    volume_id: str | None = None
 
 
 class StateConversion:
@@ -95,11 +99,20 @@ class StateConversion:
         """Move a file within its file system."""
         self.apply(FileChange(name, new_name=new_name))
 
+    def set_volume_id(self, name: str, volume_id: str) -> None:
+        self.apply(FileChange(name, volume_id=volume_id))
+
     def apply(self, change: FileChange) -> None:
         self.changes.append(change)
+        if change.volume_id is not None:
+            return
         if change.new_name is not None:
             self._contents[change.new_name] = self._contents.get(change.name, self.path / change.name)
         self._contents[change.name] = change.data
+
+    def refuse(self, problem: str, fix: str) -> UserError:
+        """Return the error with which a step ends the conversion."""
+        return UserError(f"state directory {self.path}: cannot be converted: {problem}; nothing was changed", fix=fix)
 
     def has_table(self, table: str) -> bool:
         """Return False for a table that is newer than the database. The array creates those after the conversion."""

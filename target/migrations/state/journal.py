@@ -10,13 +10,14 @@ The functions block, and raise OSError or ``sqlite3.Error``.
 
 import os
 import sqlite3
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 from storage_model.process.atomic_files import sync_parent_directory, write_atomically
 from target.migrations.state.conversion import FileChange, StateConversion
 
-_TABLE = "CREATE TABLE conversion (name BLOB NOT NULL, data BLOB, new_name BLOB) STRICT"
+_TABLE = "CREATE TABLE conversion (name BLOB NOT NULL, data BLOB, new_name BLOB, volume_id TEXT) STRICT"
 
 
 def load_unfinished(state: StateConversion) -> None:
@@ -34,15 +35,17 @@ def _is_renamed(state_dir: Path, change: FileChange) -> bool:
     return os.path.lexists(state_dir / change.new_name) and not os.path.lexists(state_dir / change.name)
 
 
-def commit(state: StateConversion, destination: sqlite3.Connection) -> None:
+def commit(
+    state: StateConversion, destination: sqlite3.Connection, write_volume_id: Callable[[Path, str], None]
+) -> None:
     """Durably replace the database ``destination`` with that of ``state``, and change the files."""
     (number,) = state.database.execute("PRAGMA user_version").fetchone()
     with state.database:
         state.database.execute(_TABLE)
         state.database.execute(f"PRAGMA user_version = {-number}")
-        for name, data, new_name in state.changes:
-            row = os.fsencode(name), data, new_name and os.fsencode(new_name)
-            state.database.execute("INSERT INTO conversion VALUES (?, ?, ?)", row)
+        for name, data, new_name, volume_id in state.changes:
+            row = os.fsencode(name), data, new_name and os.fsencode(new_name), volume_id
+            state.database.execute("INSERT INTO conversion VALUES (?, ?, ?, ?)", row)
     state.database.execute("VACUUM")  # the copy then needs little space, because it lacks the reserved pages
 
     destination.execute("PRAGMA synchronous = FULL")
@@ -50,15 +53,21 @@ def commit(state: StateConversion, destination: sqlite3.Connection) -> None:
     state.database.backup(destination)
 
     for row_id, change in _read_changes(destination):
-        _change_file(state.path, change)
+        if change.volume_id is None:
+            _change_file(state.path, change)
+        else:
+            write_volume_id(state.path / change.name, change.volume_id)
         with destination:
             destination.execute("DELETE FROM conversion WHERE rowid = ?", (row_id,))
     destination.executescript(f"BEGIN; DROP TABLE conversion; PRAGMA user_version = {number}; COMMIT")
 
 
 def _read_changes(database: sqlite3.Connection) -> list[tuple[int, FileChange]]:
-    rows = database.execute("SELECT rowid, name, data, new_name FROM conversion ORDER BY rowid").fetchall()
-    return [(row_id, FileChange(os.fsdecode(name), data, new and os.fsdecode(new))) for row_id, name, data, new in rows]
+    rows = database.execute("SELECT rowid, * FROM conversion ORDER BY rowid").fetchall()
+    return [
+        (row_id, FileChange(os.fsdecode(name), data, new_name and os.fsdecode(new_name), volume_id))
+        for row_id, name, data, new_name, volume_id in rows
+    ]
 
 
 def _change_file(state_dir: Path, change: FileChange) -> None:

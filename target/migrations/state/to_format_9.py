@@ -9,7 +9,8 @@ def convert(state: StateConversion) -> None:
     state.convert_column("content", "record", lambda record: rename_keys(record, is_closed=None, snapshot=None))
 
     # Format 8 had two marks for a file that has lost data: the stamp -1, and the negative size of format 7.
-    state.database.execute("REPLACE INTO volume_stamp SELECT volume_id, -1 FROM closed_volume WHERE size_bytes < 0")
+    if state.has_table("closed_volume"):
+        state.database.execute("REPLACE INTO volume_stamp SELECT volume_id, -1 FROM closed_volume WHERE size_bytes < 0")
 
 
 def _convert_pair(record: JsonObject) -> JsonObject:

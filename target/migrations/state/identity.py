@@ -1,0 +1,61 @@
+"""The part of the migration to format 7 that gives an array a signing key, and with it a new identity. [IO]
+
+The old identity was a random name, which the witness knows, so the key cannot be derived from it alone. A site can
+therefore not compute its peer's new identity, and accepts one at the next connection, as after a join.
+
+The keys of all records at the witness contain identities, so the array enrols there again, which needs that
+connection. A site that has lost a tiebreak therefore cannot win it again. The winner has the result in its pair
+records, from which it writes the register again.
+"""
+
+import json
+import os
+import re
+import secrets
+from hashlib import sha256
+
+from target.migrations.state.conversion import StateConversion
+
+_SECRET_BYTES = 16
+_TABLES = """
+DROP TABLE array;
+CREATE TABLE array (serial TEXT PRIMARY KEY, secret BLOB NOT NULL, generation INTEGER NOT NULL DEFAULT 0) STRICT;
+UPDATE peer SET identity = '';
+DELETE FROM witness_generation;
+"""
+
+
+def replace_identity(state: StateConversion) -> None:
+    """Give the array its secret, and rename its side files. Raises UserError if some of them may be out of reach."""
+    rows = state.database.execute("SELECT serial, identity, generation FROM array").fetchall()
+    state.database.executescript(_TABLES)
+    for serial, identity, generation in rows:
+        secret = _create_secret(state, identity)
+        state.database.execute("INSERT INTO array VALUES (?, ?, ?)", (serial, secret, generation))
+        _rename_side_files(state, identity[:8], sha256(b"file tag " + secret).hexdigest()[:8])
+
+
+def _create_secret(state: StateConversion, identity: str) -> bytes:
+    """Derive the secret from the link's private key if possible, so that a backup converts to the same identity."""
+    setup = json.loads(state.read("secrets/site.json") or "{}").get("setup")
+    if setup is None:
+        return secrets.token_bytes(_SECRET_BYTES)
+    return sha256(f"{identity} {setup['key_pair']['private_key']}".encode()).digest()[:_SECRET_BYTES]
+
+
+def _rename_side_files(state: StateConversion, old_tag: str, new_tag: str) -> None:
+    directories = {f"snapshots/{name}" for name in state.list("snapshots")}
+    has_snapshots = state.has_table("snapshot") and state.database.execute("SELECT 1 FROM snapshot").fetchone()
+    for file, is_served in state.database.execute("SELECT file, served FROM volume_file").fetchall():
+        if re.match(r"rbd:|nbds?(\+\w+)?://|/dev/(?!shm/)", file):  # their side files are in the state directory
+            continue
+        path = state.path / file
+        if has_snapshots and is_served and not path.exists():
+            fix = "mount its file system or, if it is lost, create an empty file there"
+            raise state.refuse(f"volume file {path} is missing, and may have snapshots", fix)
+        directories.add(f"{os.path.realpath(path)}.snapshots")
+
+    for directory in sorted(directories):
+        for name in state.list(directory):
+            if name.startswith(f"{old_tag}-"):
+                state.rename(f"{directory}/{name}", f"{directory}/{new_tag}{name.removeprefix(old_tag)}")
