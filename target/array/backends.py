@@ -13,16 +13,17 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias, cast
 
 from storage_model.errors import UserError
-from storage_model.volume import AtomicVolume, Volume, VolumeError
+from storage_model.volume import VolumeError
 from target.configuration.config import ArrayConfig
 from target.configuration.portals import all_portal_groups
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.snapshots.interfaces import SideFileStore
 from target.state.store_verdict import StoreVerdict
+from target.volume import Volume
 from target.volumes.block_device import is_block_device
 from target.volumes.content_samples import ContentRecord
-from target.volumes.encrypted_volume import EncryptableVolume, EncryptedVolume, KeyFile, MemoryKey, check_has_no_key
+from target.volumes.encrypted_volume import EncryptedVolume, KeyFile, MemoryKey, check_has_no_key
 from target.volumes.file_opening import probe_file
 from target.volumes.file_volume import FileVolume
 from target.volumes.memory_volume import MemoryVolume
@@ -87,9 +88,9 @@ class Backend:
         if isinstance(self.store, FileVolume):
             await self.store.handle.check()
 
-    def decrypt(self, volume: Volume) -> Volume:
+    def decrypt(self, volume: Volume, *, can_replace_key: bool = True) -> Volume:
         """Return ``volume``, which has this store's data or a snapshot of it, as hosts see it."""
-        return volume if self.key is None else EncryptedVolume(cast(EncryptableVolume, volume), self.key)
+        return volume if self.key is None else EncryptedVolume(volume, self.key, can_replace_key=can_replace_key)
 
 
 async def open_backend(
@@ -249,16 +250,6 @@ async def _open_image(config: VolumeConfig, array: ArrayConfig) -> Backend:
     is_shared = array.is_shared_image(config)
     gateway = await Gateway.open(_name_image(config, array), member, config.block_length, is_exclusive=not is_shared)
     return Backend(gateway.volume, gateway.volume.volume_id, gateway=gateway if is_shared else None)
-
-
-def has_atomic_writes(store: Volume) -> bool:
-    """Return True if the backing store supports WRITE ATOMIC. A block device has no place for the log."""
-    return isinstance(store, AtomicVolume) and not (isinstance(store, FileVolume) and store.is_device)
-
-
-def is_stalled(store: Volume) -> bool:
-    """Return True while I/O to the backing store is stalled."""
-    return isinstance(store, FileVolume | NetworkVolume) and store.is_stalled
 
 
 def set_paired(store: Volume, paired: bool) -> None:

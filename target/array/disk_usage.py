@@ -6,8 +6,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from storage_model.volume import Volume
 from target.array.served_volume import ServedVolume
+from target.volume import Volume
 from target.volumes.file_system import count_allocated_bytes
 from target.volumes.file_volume import FileVolume
 from target.volumes.memory_volume import MemoryVolume

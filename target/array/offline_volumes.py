@@ -26,6 +26,7 @@ from target.configuration.volumes import VolumeConfig
 from target.scsi.unit.logical_unit import LogicalUnit, Offline, UnitIdentity
 from target.snapshots.file_store import SnapshotsUnavailable
 from target.state.metadata_store import MetadataStore
+from target.volume import Volume
 from target.volumes.volume_identity import generate_volume_id
 
 ACCEPTABLE = StoreRefused, SnapshotsUnavailable
@@ -248,8 +249,8 @@ def _stored_status(
     )
 
 
-@dataclass(frozen=True, slots=True)
-class AbsentVolume:
+@dataclass
+class AbsentVolume(Volume):
     """The ``Volume`` of a placeholder LU, which has a geometry but no data."""
 
     size_bytes: int

@@ -5,7 +5,7 @@ import logging
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TypeVar, cast
+from typing import TypeVar
 
 from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.pair.record import PairEpoch, PairRecord, with_quarantined
@@ -14,10 +14,8 @@ from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_json import describe_lost_record
 from storage_model.site_names import SiteNames
 from storage_model.standards.scsi_sense import AscAscq
-from storage_model.volume import Volume
 from target.array.backends import (
     Backend,
-    has_atomic_writes,
     set_paired,
 )
 from target.array.peer import Peer
@@ -38,9 +36,9 @@ from target.runtime.pacer import Pacer
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, Offline
 from target.snapshots.array_snapshots import ArraySnapshots
-from target.snapshots.backed_volume import find_store
 from target.snapshots.snapshot_volume import SnapshotVolume
 from target.state.metadata_store import MetadataStore
+from target.volume import Volume
 from target.volumes.file_volume import FileVolume
 
 log = logging.getLogger("pairvol.array")
@@ -69,8 +67,7 @@ def _may_have_lost_writes(replica: Replica) -> bool:
 
     Until that flush, acknowledged writes may turn out to be lost locally and to exist only on the peer.
     """
-    volume = find_store(cast(SnapshotVolume, replica.volume).backing)
-    return replica.state is PairState.PSUE and isinstance(volume, FileVolume) and volume.needs_first_flush
+    return replica.state is PairState.PSUE and replica.volume.needs_first_flush
 
 
 def _make_identity(
@@ -92,7 +89,7 @@ def _make_identity(
         pair.uses_read_lease,
         config.is_thin,
         config.physical_block_length or 0,
-        has_atomic_writes(volume),
+        volume.has_atomic_writes,
         sites,
         pair.settings.has_auto_failover,
     )

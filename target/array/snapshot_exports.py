@@ -17,13 +17,14 @@ from typing import TYPE_CHECKING, NamedTuple
 from storage_model.errors import UserError
 from storage_model.shell import format_command
 from storage_model.snapshot import SnapshotExport, SnapshotRecord
-from storage_model.volume import Buffer, Extent, MediumFailure, Volume
+from storage_model.volume import Buffer, Extent, MediumFailure
 from target.configuration.volumes import VolumeConfig
 from target.runtime.background_tasks import gather_all
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.interfaces import ExportOverlay, SnapshotLost, VolumeSnapshots
+from target.volume import Volume
 
 if TYPE_CHECKING:
     from target.array.served_volume import ServedVolume
@@ -34,25 +35,13 @@ HIGHEST_EXPORT_LUN = 254
 """The highest LUN that Windows scans."""
 
 
-class BasicVolume:
-    """``volume`` without its optional interfaces. An export must not replace the key that it shares with its volume."""
-
-    def __init__(self, volume: Volume) -> None:
-        self.size_bytes = volume.size_bytes
-        self.block_length = volume.block_length
-        self.read = volume.read
-        self.write = volume.write
-        self.flush = volume.flush
-        self.unmap = volume.unmap
-        self.block_status = volume.block_status
-        self.close = volume.close
-
-
-class ExportedVolume:
+class ExportedVolume(Volume):
     """The ``Volume`` of the snapshot ``record``. It is writable if it has an ``overlay``, which it does not own.
 
     After :meth:`end`, every operation raises ``SnapshotLost``, including the reads in flight.
     """
+
+    size_bytes: int
 
     def __init__(
         self, record: SnapshotRecord, block_length: int, snapshots: VolumeSnapshots, overlay: ExportOverlay | None
@@ -99,9 +88,7 @@ class ExportedVolume:
         return [Extent(offset_bytes, length or self.block_length, first.is_mapped or not length)]
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        await self._require_overlay().write(offset_bytes, data)
-        if fua:
-            await self.flush()
+        await self._require_overlay().write(offset_bytes, data, fua=fua)
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         await self._require_overlay().unmap(offset_bytes, length_bytes)
@@ -282,7 +269,7 @@ class SnapshotExports:
         self._server.private_luns[export.lun] = export.host
         unit = self._units[export.lun] = LogicalUnit(
             export.lun,
-            BasicVolume(origin.backend.decrypt(volume)),
+            origin.backend.decrypt(volume, can_replace_key=False),  # the key is that of its volume
             make_export_identity(export),
             write_protected=not export.is_writable,
             physical_block_length=origin.config.physical_block_length,

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Protocol
 
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import DirtyBitmap
-from storage_model.volume import Volume
 from target.array.backends import Backend, create_image, open_backend
 from target.configuration.array_identity import choose_serial
 from target.configuration.config import ArrayConfig
@@ -31,6 +30,7 @@ from target.state.served_files import ServedFiles
 from target.state.state_directory import StateDirectory
 from target.state.stored_format import METADATA_FILE
 from target.state.verifications import Verifications
+from target.volume import Volume
 from target.volumes.atomic_write_log import MirroredWriteLog
 from target.volumes.bitmap_file import BitmapFile, check_bitmap_file
 from target.volumes.companion_files import ATOMIC_LOG_SUFFIX, REGION_MAP_SUFFIX

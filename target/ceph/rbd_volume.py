@@ -17,10 +17,12 @@ _DISCARD_BYTES = 1 << 30
 
 
 class RbdVolume(NetworkVolume):
-    """A volume on a Ceph RBD image; implements ``Volume``, ``BatchVolume`` and ``AtomicVolume``.
+    """A volume on a Ceph RBD image.
 
     Its ``Gateway`` decides when requests may be sent to Ceph, and controls ``image``, the connection to Ceph.
     """
+
+    has_batch_io = has_atomic_writes = True
 
     def __init__(
         self, image: RbdImage, block_length: int, close: Callable[[], Awaitable[None]], *, is_shared: bool
@@ -54,9 +56,6 @@ class RbdVolume(NetworkVolume):
             return False
         return self._try_request(partial(self._submit, "aio_write", bytes(data), offset_bytes), done)
 
-    def submit_flush(self, done: DoneCallback) -> bool:
-        return False  # flush() does not wait
-
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         while True:
             try:
@@ -84,7 +83,7 @@ class RbdVolume(NetworkVolume):
         """Write atomically, even if the range spans several RADOS objects.
 
         The old data is first saved in an undo record. If the write is interrupted, the next gateway to acquire the
-        image's lock restores that data.
+        image's lock restores that data. A completed write empties the record, so SANITIZE has no journal to erase.
         """
         async with self._atomic_write_lock:
             undo_record = offset_bytes.to_bytes(_OFFSET_BYTES) + await self.read(offset_bytes, len(data))
@@ -109,9 +108,6 @@ class RbdVolume(NetworkVolume):
         if lock_count != self._lock_count:
             raise InTransition(f"{self.name}: the lock was lost during an atomic write")
         return self.image
-
-    async def erase_atomic_journal(self) -> None:
-        """Do nothing, because a completed atomic write has already emptied its undo record."""
 
     async def roll_back(self) -> None:
         """Restore the old data of an interrupted atomic write. Call with the image's lock held, before serving I/O."""

@@ -4,7 +4,6 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from storage_model.errors import CheckCondition
-from storage_model.volume import Volume
 from target.api.array_report import FaultReport
 from target.emulator.checks.results import CheckResults
 from target.emulator.checks.scsi import FindDisk
@@ -12,13 +11,14 @@ from target.emulator.faults.injector import FaultInjector
 from target.emulator.faults.iscsi_effects import RequestFaults
 from target.emulator.faults.scsi_effects import inject_faults, make_row_for_reply
 from target.emulator.faults.syntax import parse_faults
-from target.emulator.faults.write_cache import add_write_cache
+from target.emulator.faults.write_cache import WriteCache
 from target.iscsi.connection import Connection
 from target.iscsi.portal_hooks import ConnectionDriver, PortalHooks, TrafficObserver
 from target.scsi.fault_hooks import Execute, FaultHooks
 from target.scsi.unit.command_context import CommandContext
 from target.scsi.unit.command_row import CommandRow
 from target.scsi.unit.task import ScsiTask, TaskOutcome
+from target.volume import Volume
 
 if TYPE_CHECKING:
     from target.iscsi.trace_output import Trace
@@ -59,7 +59,7 @@ class EmulatorFaultHooks(FaultHooks):
         return inject_faults(self._faults, context, execute)
 
     def wrap_volume(self, volume: Volume) -> Volume:
-        return add_write_cache(volume) if self._faults.emulates_write_cache else volume
+        return WriteCache(volume) if self._faults.emulates_write_cache else volume
 
 
 class EmulatorPortalHooks(PortalHooks):

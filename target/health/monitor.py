@@ -78,7 +78,6 @@ from target.scsi.unit.logical_unit import GatewayRole, LogicalUnit
 from target.scsi.unit.lun_mask import NO_RULES, LunMask, Role
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.volumes.file_system import count_allocated_bytes
-from target.volumes.file_volume import FileVolume
 from target.volumes.store_access import StoreUnresponsive, access_store
 
 if TYPE_CHECKING:
@@ -779,7 +778,7 @@ def _describe_rule(rule: AccessRule) -> AccessFacts:
 
 
 def _has_lost_writes(volume: ServedVolume) -> bool:
-    return isinstance(store := volume.store, FileVolume) and store.has_lost_writes
+    return volume.store.has_lost_writes
 
 
 def _is_blocked(volume: ServedVolume) -> bool:

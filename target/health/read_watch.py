@@ -15,10 +15,11 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.volume import MediumFailure, ScannableVolume, Volume, VolumeError
+from storage_model.volume import MediumFailure, VolumeError
 from target.api.site_facts import ReadFailure
 from target.array.served_volume import ServedVolume
 from target.runtime.background_tasks import BackgroundTasks
+from target.volume import Volume
 from target.volumes.file_system import PAGE_BYTES
 from target.volumes.file_volume import FileVolume
 
@@ -150,8 +151,7 @@ async def _find_data(store: Volume, parts: range) -> list[int]:
 async def _can_read_page(store: Volume, start: int) -> bool:
     end = min(start + PAGE_BYTES, store.size_bytes)
     try:
-        if isinstance(store, ScannableVolume):  # the page cache would hide a dead disk
-            await store.read_allocated([(start, end)], is_uncached=True)
+        await store.read_allocated([(start, end)], is_uncached=True)  # the page cache would hide a dead disk
         await store.read(start, end - start)
     except MediumFailure:
         return False

@@ -6,12 +6,13 @@ from functools import partial
 from storage_model.errors import CheckCondition
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
-from storage_model.volume import Buffer, MediumFailure, NotStarted, SpaceExhausted, VectoredVolume
+from storage_model.volume import Buffer, MediumFailure, NotStarted, SpaceExhausted
 from target.runtime.host_load import HostLoad
 from target.scsi.check_condition import end_task
 from target.scsi.unit.activity import ArrayActivity
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.task import TaskBatch, TaskOutcome
+from target.volume import Volume
 
 _MEDIUM_ERRORS = MediumFailure, SpaceExhausted
 
@@ -49,7 +50,7 @@ class FastPathUnit:
         self,
         lu: LogicalUnit,
         nexus: ITNexus,
-        volume: VectoredVolume,
+        volume: Volume,
         admits_writes: Callable[[], bool],
         activity: ArrayActivity,
         host_load: HostLoad,

@@ -3,11 +3,11 @@
 from collections.abc import Awaitable, Callable, Sequence
 
 from storage_model.errors import CheckCondition
-from storage_model.volume import Volume
 from target.api.array_report import FaultReport
 from target.scsi.unit.command_context import CommandContext
 from target.scsi.unit.command_row import CommandRow
 from target.scsi.unit.task import ScsiTask, TaskOutcome
+from target.volume import Volume
 
 Execute = Callable[[], Awaitable[TaskOutcome] | TaskOutcome]
 """A function that repeats the admission check of the command and starts it."""

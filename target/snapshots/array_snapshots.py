@@ -24,13 +24,14 @@ from storage_model.snapshot import (
     SnapshotRecord,
     SnapshotState,
 )
-from storage_model.volume import Volume, VolumeError
+from storage_model.volume import VolumeError
 from target.runtime.background_tasks import BackgroundTasks, gather_all
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.change_tracker import FullComparison
 from target.snapshots.interfaces import SideFileStore, SnapshotCatalog, VolumeSnapshots, assume_alive
 from target.snapshots.snapshot_table import STORED_STATES, SnapshotTable, hold_all
 from target.snapshots.snapshot_volume import SnapshotVolume
+from target.volume import Volume
 
 log = logging.getLogger("pairvol.snapshot")
 
@@ -125,7 +126,6 @@ class ArraySnapshots:
         native: VolumeSnapshots | None = None,
         problem: str = "",
         is_verified: bool = False,
-        has_atomic_writes: bool = True,
         is_writing_now: Callable[[], bool] = lambda: False,
         check_backing: Callable[[], Awaitable[None]] = assume_alive,
     ) -> SnapshotVolume:
@@ -153,9 +153,7 @@ class ArraySnapshots:
         if problem:
             await self.table.mark_invalid(name, [each.number for each in self.table.list_records(volume=name)], problem)
         await chain.open(self.table.list_records(volume=name), partial(self.table.mark_invalid, name))
-        volume = self.volumes[name] = SnapshotVolume(
-            backing, chain, has_atomic_writes=has_atomic_writes, is_writing_now=is_writing_now
-        )
+        volume = self.volumes[name] = SnapshotVolume(backing, chain, is_writing_now=is_writing_now)
         self._abort_creations(name)
 
         # Finish the deletions that a crash has interrupted. An interrupted creation or transfer is not resumed.

@@ -10,32 +10,17 @@ completes. A flush or a FUA write therefore concerns only the store, and the reg
 from asyncio import create_task, gather, shield
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Protocol, cast
+from typing import Protocol
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.snapshot import BATCH_REGIONS, MAX_SCAN_REGIONS
-from storage_model.volume import (
-    AtomicVolume,
-    BatchVolume,
-    Buffer,
-    CachedVolume,
-    DirectVolume,
-    Extent,
-    FileRange,
-    MediumFailure,
-    NotReady,
-    ScannableVolume,
-    SlowStore,
-    VectoredVolume,
-    Volume,
-    Writes,
-)
+from storage_model.volume import Buffer, Extent, FileRange, MediumFailure, NotReady, Writes
 from target.runtime.background_tasks import RunningTasks
 from target.snapshots.copy_on_write import CopyOnWrite
 from target.snapshots.interfaces import SideFileStore
 from target.snapshots.side_file import count_regions
-from target.volumes.zeroing import write_zeros
+from target.volume import Volume
 
 _MAGIC = b"PVBACK01"
 
@@ -57,7 +42,7 @@ class PointDamaged(MediumFailure):
 
 
 class BackedVolume(CopyOnWrite):
-    """The ``Volume`` of ``store`` over the first ``point_bytes`` of a point, with the optional interfaces of ``store``.
+    """The ``Volume`` of ``store`` over the first ``point_bytes`` of a point, with the abilities of ``store``.
 
     ``open_point`` returns the point, or raises VolumeError. ``identity`` tells this map from those of other stores and
     points. With a ``space_limit``, first writes leave as much space free as those to an export do.
@@ -72,35 +57,17 @@ class BackedVolume(CopyOnWrite):
         open_point: Callable[[], BackingPoint],
         space_limit: SideFileStore | None,
     ) -> None:
-        super().__init__(_MAGIC + identity.encode(), point_bytes)
-        self.store = store
+        super().__init__(store, _MAGIC + identity.encode(), point_bytes)
         self.map_file = map_file
         self._open_point = open_point
         self._space_limit = space_limit
         self._fills = RunningTasks()
         self._is_stopped = False
-        self._cached = store if isinstance(store, CachedVolume) else None
-        self.flush = store.flush
-
-        # Callers detect the optional interfaces with isinstance, so offer exactly those of the store. A method `_NAME`
-        # of this class takes the place of the store's `NAME`.
-        for interface, methods in (
-            (DirectVolume, ("read_now", "file_range_now", "write_now")),
-            (VectoredVolume, ("readv_now",)),
-            (BatchVolume, ("submit_reads", "submit_writes", "submit_flush")),
-            (ScannableVolume, ("read_allocated",)),
-            (AtomicVolume, ("write_atomic", "erase_atomic_journal")),
-        ):
-            if not isinstance(store, interface):
-                continue
-            for name in methods:
-                setattr(self, name, getattr(self, f"_{name}", getattr(store, name)))
+        self.has_fast_path = store.has_fast_path
+        self.has_batch_io = store.has_batch_io
+        self.has_atomic_writes = store.has_atomic_writes
 
     # Copy-on-write
-
-    @property
-    def _store(self) -> Volume:
-        return self.store
 
     @property
     def _map(self) -> Volume:
@@ -144,33 +111,14 @@ class BackedVolume(CopyOnWrite):
 
     # The interface of a volume
 
-    @property
-    def size_bytes(self) -> int:
-        return self.store.size_bytes
-
-    @property
-    def block_length(self) -> int:
-        return self.store.block_length
-
-    @property
-    def has_lost_writes(self) -> bool:
-        return self._cached is not None and self._cached.has_lost_writes
-
-    @property
-    def is_unmap_proportional(self) -> bool:
-        return isinstance(self.store, SlowStore) and self.store.is_unmap_proportional
-
-    def clear_lost_writes(self) -> bool:
-        return self._cached is not None and self._cached.clear_lost_writes()
-
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        await self._add(offset_bytes, len(data), partial(self.store.write, offset_bytes, data, fua=fua))
+        await self._add(offset_bytes, len(data), partial(self.backing.write, offset_bytes, data, fua=fua))
 
     async def write_zeros(self, offset_bytes: int, length_bytes: int) -> None:
-        await self._add(offset_bytes, length_bytes, partial(write_zeros, self.store, offset_bytes, length_bytes))
+        await self._add(offset_bytes, length_bytes, partial(self.backing.write_zeros, offset_bytes, length_bytes))
 
-    async def _write_atomic(self, offset_bytes: int, data: Buffer) -> None:
-        write = partial(cast(AtomicVolume, self.store).write_atomic, offset_bytes, data)
+    async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
+        write = partial(self.backing.write_atomic, offset_bytes, data)
         await self._add(offset_bytes, len(data), write)
 
     async def _add(self, offset_bytes: int, length_bytes: int, write: Callable[[], Awaitable[None]]) -> None:
@@ -179,47 +127,49 @@ class BackedVolume(CopyOnWrite):
         await self._change(offset_bytes, length_bytes, write)
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
-        await self._change(offset_bytes, length_bytes, partial(self.store.unmap, offset_bytes, length_bytes))
+        await self._change(offset_bytes, length_bytes, partial(self.backing.unmap, offset_bytes, length_bytes))
 
     def _has_all(self, writes: Writes) -> bool:
         return all(self.has(offset, len(data)) for offset, data in writes)
 
-    def _read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
-        store = cast(DirectVolume, self.store)
-        return store.read_now(offset_bytes, length_bytes) if self.has(offset_bytes, length_bytes) else None
+    def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
+        return self.backing.read_now(offset_bytes, length_bytes) if self.has(offset_bytes, length_bytes) else None
 
-    def _file_range_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
-        store = cast(DirectVolume, self.store)
-        return store.file_range_now(offset_bytes, length_bytes) if self.has(offset_bytes, length_bytes) else None
+    def file_range_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
+        return self.backing.file_range_now(offset_bytes, length_bytes) if self.has(offset_bytes, length_bytes) else None
 
-    def _write_now(self, writes: Writes) -> bool:
-        return self._has_all(writes) and cast(DirectVolume, self.store).write_now(writes)
+    def write_now(self, writes: Writes) -> bool:
+        return self._has_all(writes) and self.backing.write_now(writes)
 
-    def _readv_now(self, offset_bytes: int, places: list[memoryview]) -> bool:
-        store = cast(VectoredVolume, self.store)
-        return self.has(offset_bytes, sum(map(len, places))) and store.readv_now(offset_bytes, places)
+    def readv_now(self, offset_bytes: int, buffers: list[memoryview]) -> bool:
+        return self.has(offset_bytes, sum(map(len, buffers))) and self.backing.readv_now(offset_bytes, buffers)
 
-    def _submit_reads(
+    def submit_reads(
         self, extents: Sequence[tuple[int, int]], done: Callable[[Sequence[Buffer] | Exception], None]
     ) -> bool:
-        store = cast(BatchVolume, self.store)
-        return all(self.has(*each) for each in extents) and store.submit_reads(extents, done)
+        return all(self.has(*each) for each in extents) and self.backing.submit_reads(extents, done)
 
-    def _submit_writes(self, writes: Writes, done: Callable[[Exception | None], None], *, fua: bool = False) -> bool:
-        return self._has_all(writes) and cast(BatchVolume, self.store).submit_writes(writes, done, fua=fua)
+    def submit_writes(self, writes: Writes, done: Callable[[Exception | None], None], *, fua: bool = False) -> bool:
+        return self._has_all(writes) and self.backing.submit_writes(writes, done, fua=fua)
 
-    async def _read_allocated(
+    def submit_flush(self, done: Callable[[Exception | None], None]) -> bool:
+        return self.backing.submit_flush(done)
+
+    async def read_allocated(
         self, extents: Sequence[tuple[int, int]], *, is_uncached: bool
-    ) -> Sequence[tuple[int, Buffer]]:
+    ) -> Sequence[tuple[int, Buffer]] | None:
         runs = [run for start, end in extents for run in self._list_runs(start, end - start)]
-        found = [(offset, await self._read_base(offset, length)) for has_run, offset, length in runs if not has_run]
-        if present := [(offset, offset + length) for has_run, offset, length in runs if has_run]:
-            found += await cast(ScannableVolume, self.store).read_allocated(present, is_uncached=is_uncached)
-        return sorted(found, key=lambda each: each[0])
+        present = [(offset, offset + length) for has_run, offset, length in runs if has_run]
+        stored = await self.backing.read_allocated(present, is_uncached=is_uncached) if present else ()
+        if stored is None:
+            return None
+
+        missing = [(offset, await self._read_base(offset, length)) for has_run, offset, length in runs if not has_run]
+        return sorted([*stored, *missing], key=lambda each: each[0])
 
     async def close(self) -> None:
         await self.close_map()
-        await self.store.close()
+        await self.backing.close()
 
     # Flattening
 
@@ -259,9 +209,9 @@ class BackedVolume(CopyOnWrite):
             for run in new:
                 offset, length = self._locate(run.start, len(run))
                 if is_zeros:
-                    await self.store.unmap(offset, length)
+                    await self.backing.unmap(offset, length)
                 else:
-                    await self.store.write(offset, await self._read_base(offset, length))
+                    await self.backing.write(offset, await self._read_base(offset, length))
             await self._commit(new)
 
     async def stop_filling(self) -> None:
@@ -273,8 +223,3 @@ class BackedVolume(CopyOnWrite):
         """Close the map, but not the store. That stays usable through this object only if it lacks no region."""
         await self.stop_filling()
         await self.map_file.close()
-
-
-def find_store(volume: Volume) -> Volume:
-    """Return the backing store of ``volume``, which is the layer below a snapshot filter."""
-    return volume.store if isinstance(volume, BackedVolume) else volume

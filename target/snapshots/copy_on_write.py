@@ -6,14 +6,15 @@ then marks the region. A mark therefore never reaches the disk before its data. 
 without a mark, such as the remains of a failed write.
 """
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from asyncio import Event, Lock
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from storage_model.pair.dirty_bitmap import PAGE_REGIONS, REGION_BYTES, DirtyBitmap
-from storage_model.volume import Buffer, Extent, Volume
+from storage_model.volume import Buffer, Extent
 from target.snapshots.side_file import SECTOR_BYTES, SideFileDamaged, count_regions
+from target.volume import Volume, VolumeFilter
 
 _PRESENT = 0xA5
 _MARKS = bytes([0, _PRESENT])
@@ -40,14 +41,15 @@ def _encode_marks(bits: int, count: int) -> bytes:
     return f"{bits:0{count}b}"[::-1][:count].encode().translate(_FROM_DIGITS)
 
 
-class CopyOnWrite(ABC):
-    """The first ``base_bytes`` of a base, with the changes in a store. Any data beyond them is in the store.
+class CopyOnWrite(VolumeFilter):
+    """The first ``base_bytes`` of a base, with the changes in ``store``. Any data beyond them is in the store.
 
     The data of the store begins at the byte offset ``data_at``. Call :meth:`format` or :meth:`load` first. The
     coroutines raise ``VolumeError``.
     """
 
-    def __init__(self, identity: bytes, base_bytes: int, data_at: int = 0) -> None:
+    def __init__(self, store: Volume, identity: bytes, base_bytes: int, data_at: int = 0) -> None:
+        super().__init__(store)
         self._header = identity.ljust(SECTOR_BYTES, b"\0")
         self._base_bytes = base_bytes
         self._data_at = data_at
@@ -62,8 +64,8 @@ class CopyOnWrite(ABC):
         return len(self._marks) * REGION_BYTES
 
     @property
-    @abstractmethod
-    def _store(self) -> Volume: ...
+    def _store(self) -> Volume:
+        return self.backing
 
     @property
     @abstractmethod

@@ -20,10 +20,11 @@ from storage_model.options.sizes import format_bytes
 from storage_model.process.atomic_files import sync_parent_directory
 from storage_model.shell import format_command
 from storage_model.snapshot import UNLIMITED_BYTES, SnapshotRecord, SnapshotState, compute_reserve_bytes
-from storage_model.volume import MediumFailure, SpaceExhausted, Volume, VolumeError
+from storage_model.volume import MediumFailure, SpaceExhausted, VolumeError
 from target.runtime.worker_threads import WorkerThreads
 from target.snapshots.interfaces import ReserveReached, assume_alive
 from target.snapshots.side_file import bitmap_bytes
+from target.volume import Volume
 from target.volumes.companion_files import SIDE_DIRECTORY_SUFFIX
 from target.volumes.file_volume import FileVolume
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection
 
-from storage_model.volume import Volume
+from target.volume import Volume
 from target.volumes.memory_volume import MemoryVolume
 
 

@@ -14,10 +14,11 @@ from functools import partial
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import SnapshotRecord
-from storage_model.volume import Buffer, Extent, SpaceExhausted, Volume, VolumeError
+from storage_model.volume import Buffer, Extent, SpaceExhausted, VolumeError
 from target.snapshots.copy_on_write import CopyOnWrite, measure_map
 from target.snapshots.interfaces import SideFileStore, SnapshotLost, VolumeSnapshots
 from target.snapshots.side_file import SideFileDamaged
+from target.volume import Volume
 
 log = logging.getLogger("pairvol.snapshot")
 
@@ -25,22 +26,27 @@ _MAGIC = b"PVOVER01"
 
 
 class Overlay(CopyOnWrite):
-    """The data of the snapshot ``record``, with the changes in ``file``. The methods are those of ``Volume``."""
+    """The data of the snapshot ``record``, with the changes in ``file``."""
 
     def __init__(self, file: Volume, record: SnapshotRecord, snapshots: VolumeSnapshots, store: SideFileStore) -> None:
         assert record.export is not None
-        super().__init__(_MAGIC + record.export.serial.encode(), record.size_bytes, measure_map(record.size_bytes))
-        self._open_file: Volume | None = file
+        identity = _MAGIC + record.export.serial.encode()
+        super().__init__(file, identity, record.size_bytes, measure_map(record.size_bytes))
+        self._is_closed = False
         self._number = record.number
         self._snapshots = snapshots
         self._check_space = partial(store.check_space, is_low_priority=True)
         self._quota_bytes = record.export.quota_bytes
 
     @property
+    def size_bytes(self) -> int:
+        return self._base_bytes
+
+    @property
     def _store(self) -> Volume:
-        if self._open_file is None:
+        if self._is_closed:
             raise SnapshotLost("the export has ended")
-        return self._open_file
+        return self.backing
 
     @property
     def _map(self) -> Volume:
@@ -63,9 +69,11 @@ class Overlay(CopyOnWrite):
             raise SideFileDamaged(f"it has {self._store.size_bytes} bytes, not {_file_bytes(self._base_bytes)}")
         await super().load()
 
-    async def write(self, offset_bytes: int, data: Buffer) -> None:
+    async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         await self._check_space(len(data))
         await self._change(offset_bytes, len(data), lambda: self._store.write(self._data_at + offset_bytes, data))
+        if fua:  # a new mark must be durable too
+            await self.flush()
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         start = self._data_at + offset_bytes
@@ -75,11 +83,10 @@ class Overlay(CopyOnWrite):
         await self._store.flush()
 
     async def close(self) -> None:
-        file = self._open_file
-        self._open_file = None
-        if file is not None:
+        if not self._is_closed:
+            self._is_closed = True
             with suppress(VolumeError):  # as after a power loss, only unflushed writes are lost
-                await file.close()
+                await self.backing.close()
 
 
 class Overlays:

@@ -25,7 +25,8 @@ from struct import Struct, iter_unpack
 from storage_model import checksum
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.snapshot import SnapshotRecord
-from storage_model.volume import Buffer, CachedVolume, MediumFailure, SpaceExhausted, Volume, VolumeError
+from storage_model.volume import Buffer, MediumFailure, SpaceExhausted, VolumeError
+from target.volume import Volume
 
 SECTOR_BYTES = 512
 _SECTOR_HEADER = Struct("<II")  # the CRC32C of the rest, and the number of the sector's regions that are not zeros
@@ -192,7 +193,7 @@ class SideFile:
             yield
         except SpaceExhausted:
             has_other_writes = self._store_count > 1 or self._unflushed_bits or self._volatile_bits
-            if isinstance(self.file, CachedVolume) and not has_other_writes:
+            if not has_other_writes:
                 self.file.clear_lost_writes()
             raise
         finally:

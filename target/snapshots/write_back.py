@@ -15,9 +15,10 @@ from itertools import islice, pairwise
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.pair.zeros import find_zero_mask, split_at_zeros
 from storage_model.snapshot import RestoreSize, SnapshotRecord
-from storage_model.volume import Buffer, CachedVolume, Volume, VolumeError
+from storage_model.volume import Buffer, VolumeError
 from target.snapshots.interfaces import RegionLost, VolumeSnapshots
 from target.snapshots.write_streams import MAX_AHEAD_REGIONS
+from target.volume import Volume
 
 _STEP_BYTES = 64 * REGION_BYTES
 _MAX_STATUS_BYTES = 1 << 30
@@ -194,7 +195,7 @@ async def _list_steps(
         step_bytes = _STEP_BYTES  # queries grow with a hole, because a store lists all extents of a fragmented range
         while start < end:
             hole_bytes = 0
-            if start >= size_bytes and not (isinstance(base, CachedVolume) and base.has_lost_writes):
+            if start >= size_bytes and not base.has_lost_writes:
                 first, *_ = await base.block_status(start, min(end - start, 16 * step_bytes, _MAX_STATUS_BYTES))
                 hole_bytes = 0 if first.is_mapped else first.length_bytes
 

@@ -21,8 +21,9 @@ from zlib import crc32
 
 from storage_model.errors import UserError, fix_for_file
 from storage_model.process.atomic_files import sync_parent_directory
-from storage_model.volume import Buffer, MediumFailure, Volume
+from storage_model.volume import Buffer, MediumFailure
 from target.runtime.worker_threads import WorkerThreads
+from target.volume import Volume
 from target.volumes.allocation import allocate_missing
 from target.volumes.companion_files import ATOMIC_LOG_SUFFIX, SIDE_DIRECTORY_SUFFIX
 from target.volumes.file_system import evicting_on_error, write_durably

@@ -11,14 +11,14 @@ import asyncio
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Protocol
 
 from storage_model.errors import UserError
 from storage_model.options.secret import SecretSource
 from storage_model.process.atomic_files import write_atomically
 from storage_model.process.locations import fix_for_path
 from storage_model.process.secret_files import read_secret_file
-from storage_model.volume import AtomicVolume, Buffer, Extent, MediumFailure, Volume
+from storage_model.volume import Buffer, Extent, MediumFailure, Pieces
+from target.volume import Volume, VolumeFilter
 from target.volumes.companion_files import KEY_SUFFIX
 
 KEY_BYTES = 64
@@ -65,10 +65,6 @@ class BlockCipher:
         for at in range(0, len(view), length):
             result += self._cipher(first_block + at // length).decryptor().update(view[at : at + length])
         return result
-
-
-class EncryptableVolume(Volume, AtomicVolume, Protocol):
-    """A backing volume that supports encryption: a file or memory volume."""
 
 
 class KeyFile:
@@ -145,48 +141,37 @@ def _write_key(path: Path, key: bytes) -> None:
         os.close(descriptor)
 
 
-class EncryptedVolume:
-    """A ``Volume``, ``AtomicVolume`` and ``EncryptingVolume`` over a backing volume that it does not own."""
+class EncryptedVolume(VolumeFilter):
+    """The plaintext of ``backing``. Without ``can_replace_key``, the key belongs to another volume."""
 
-    def __init__(self, backing: EncryptableVolume, key: KeyFile | MemoryKey) -> None:
-        self._backing = backing
+    def __init__(self, backing: Volume, key: KeyFile | MemoryKey, *, can_replace_key: bool = True) -> None:
+        super().__init__(backing)
+        self.has_atomic_writes = backing.has_atomic_writes
+        self.can_replace_key = can_replace_key
         self._key = key
         self._cipher = BlockCipher(key.key, backing.block_length)
 
-    @property
-    def size_bytes(self) -> int:
-        return self._backing.size_bytes
-
-    @property
-    def block_length(self) -> int:
-        return self._backing.block_length
-
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
-        data = await self._backing.read(offset_bytes, length_bytes)
+        data = await self.backing.read(offset_bytes, length_bytes)
         return await _run_cipher(self._decrypt, offset_bytes, data)
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        await self._backing.write(offset_bytes, await _run_cipher(self._encrypt, offset_bytes, data), fua=fua)
+        await self.backing.write(offset_bytes, await _run_cipher(self._encrypt, offset_bytes, data), fua=fua)
 
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
-        await self._backing.write_atomic(offset_bytes, await _run_cipher(self._encrypt, offset_bytes, data))
-
-    async def erase_atomic_journal(self) -> None:
-        await self._backing.erase_atomic_journal()
-
-    async def flush(self) -> None:
-        await self._backing.flush()
+        await self.backing.write_atomic(offset_bytes, await _run_cipher(self._encrypt, offset_bytes, data))
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
-        await self._backing.unmap(offset_bytes, length_bytes)
+        await self.backing.unmap(offset_bytes, length_bytes)
 
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
-        return await self._backing.block_status(offset_bytes, length_bytes)
+        return await self.backing.block_status(offset_bytes, length_bytes)
 
-    async def close(self) -> None:
-        await self._backing.close()
+    async def skip_holes(self, pieces: Pieces) -> Pieces:
+        return await self.backing.skip_holes(pieces)
 
     async def replace_key(self) -> None:
+        assert self.can_replace_key
         try:
             key = await asyncio.to_thread(self._key.replace)
         except OSError as error:

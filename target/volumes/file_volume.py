@@ -41,6 +41,7 @@ from storage_model.errors import UserError
 from storage_model.pair.zeros import find_zero_mask, split_at_zeros
 from storage_model.volume import (
     UNMAP_PIECE_BYTES,
+    ZERO_CHUNK_BYTES,
     Buffer,
     Extent,
     FileRange,
@@ -51,6 +52,7 @@ from storage_model.volume import (
 )
 from target.runtime.loop_handoff import Handoff, current_handoff
 from target.runtime.worker_threads import WorkerThreads
+from target.volume import Volume
 from target.volumes.allocation import find_written
 from target.volumes.atomic_write_log import AtomicWriteLog, replay_atomic_write
 from target.volumes.block_device import check_device, device_volume_id, has_write_zeroes, is_block_device
@@ -71,7 +73,6 @@ from target.volumes.uncached_reads import UncachedReads
 from target.volumes.unflushed_writes import MAX_EXACT_RANGES, Range, UnflushedWrites
 from target.volumes.volume_identity import ensure_volume_id, read_volume_id
 from target.volumes.write_back_errors import WriteBackErrors
-from target.volumes.zeroing import ZERO_CHUNK_BYTES
 
 log = logging.getLogger("pairvol.array")
 
@@ -109,7 +110,7 @@ _LIBC.fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_longlong, ctype
 _T = TypeVar("_T")
 
 
-class FileVolume:
+class FileVolume(Volume):
     """A volume on a file or block device, created by :meth:`open`. I/O methods raise VolumeError, never OSError.
 
     A thin volume deallocates unmapped ranges. A thick volume keeps them allocated, so that writes cannot hit ENOSPC.
@@ -117,6 +118,9 @@ class FileVolume:
     ``should_flush_early`` predicts the flushes of hosts (``shared_flushes``). The array's own files would gain nothing,
     and the failure of a flush that nothing awaits would reach an unrelated, later write.
     """
+
+    has_fast_path = has_batch_io = True
+    needs_first_flush = False
 
     def __init__(
         self,
@@ -137,6 +141,7 @@ class FileVolume:
         self.inode = status.st_dev, status.st_ino
         """The identity of the open file, which another one may have replaced at ``path``."""
         self.is_device = stat.S_ISBLK(status.st_mode)
+        self.has_atomic_writes = not self.is_device  # a device has no place for the log
         self.disk_id = status.st_rdev if self.is_device else status.st_dev
         """The device number of the file system, or of the block device. Stores that share it hang together."""
         self.volume_id: Final = volume_id
@@ -146,7 +151,7 @@ class FileVolume:
         self._is_thin = is_thin
         self._unmap_mode = _FALLOC_FL_KEEP_SIZE | (_FALLOC_FL_PUNCH_HOLE if is_thin else _FALLOC_FL_ZERO_RANGE)
         self._size_bytes = size_bytes
-        self._block_length = block_length
+        self.block_length = block_length
 
         self._workers = WorkerThreads(_MAX_THREADS, "disk", self.disk_id)
         # Flushes have their own threads. A flush can outlast the timeout of a read or write, so it must not occupy a
@@ -177,7 +182,7 @@ class FileVolume:
         ``StalePages`` is a member too, while it has pages to evict, and so are a dead ``FileHandle`` and ``_READING``.
         """
         self.is_unmap_proportional = self.is_device
-        """True for a device, which may write zeros at any speed, and for a file without holes (``SlowStore``)."""
+        """True for a device, which may write zeros at any speed, and for a file without holes."""
         self._atomic_log: AtomicWriteLog | None = None
 
         self._errors = WriteBackErrors(descriptor)
@@ -193,8 +198,6 @@ class FileVolume:
         """
         self._flushes = SharedFlushes(self, self._flush_disk, monotonic)
         self._should_flush_early = should_flush_early
-        self.needs_first_flush = False
-        """True until a flush has shown whether the previous process's writes have reached the disk."""
         self.free_space = free_space
         """Called with the device ID if the file system is full, before the write is repeated. Blocks, in any thread."""
 
@@ -301,10 +304,6 @@ class FileVolume:
         return self._size_bytes
 
     @property
-    def block_length(self) -> int:
-        return self._block_length
-
-    @property
     def is_stalled(self) -> bool:
         """True while the disk blocks a read or write, in a callback of the event loop or in a worker thread."""
         if _READING in self._inline_blockers and monotonic() - self._inline_read_since > _HUNG_READ_SECONDS:
@@ -350,11 +349,11 @@ class FileVolume:
 
     @property
     def has_lost_writes(self) -> bool:
-        """True if a writeback has failed and the affected ranges have not been rewritten (``CachedVolume``)."""
+        """True if a writeback has failed and the affected ranges have not been rewritten."""
         return bool(self.unflushed.lost_ranges)
 
     def clear_lost_writes(self) -> bool:
-        """Forget the ranges lost to writeback errors, so that flushes can succeed again (``CachedVolume``).
+        """Forget the ranges lost to writeback errors, so that flushes can succeed again.
 
         Pending writeback errors are discarded too. Return True if there were any, or lost ranges.
         """
@@ -368,6 +367,9 @@ class FileVolume:
             with suppress(OSError):  # closed, or no thread can be started
                 _ = self._workers.run(self._stale_pages.evict)
         return had_lost_writes
+
+    def watch_losses(self, on_loss: Callable[[], None]) -> None:
+        self.unflushed.on_loss = on_loss
 
     def file_bytes(self) -> int:
         """Return the file's size in bytes, which exceeds that of the volume after an external extension. Blocks."""
@@ -394,7 +396,7 @@ class FileVolume:
     def open_again(self) -> "FileVolume":
         """Open the path of one of the array's own files, which has no lock and no ID. Blocks; raises OSError."""
         descriptor = os.open(self.path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
-        return FileVolume(descriptor, self.path, file_size(descriptor), self._block_length, False, True, "")
+        return FileVolume(descriptor, self.path, file_size(descriptor), self.block_length, False, True, "")
 
     def take_handle(self, successor: "FileVolume") -> None:
         """After :meth:`release_now`, continue on the file of ``successor``, with its lock. The caller closes that."""
@@ -402,7 +404,7 @@ class FileVolume:
         self.real_path = successor.real_path
         self.inode = successor.inode
         self.disk_id = successor.disk_id
-        self._extents = FileExtents(self._descriptor, self._block_length)
+        self._extents = FileExtents(self._descriptor, self.block_length)
         self._cache = PageCache(self._descriptor)  # a query of the released handle has turned the old one off
 
     def erase_now(self) -> None:
@@ -412,7 +414,7 @@ class FileVolume:
 
     async def grow(self, size_bytes: int) -> None:
         """Grow the volume, extending the file if necessary. On UserError, the size is unchanged."""
-        assert size_bytes > self._size_bytes and not size_bytes % self._block_length
+        assert size_bytes > self._size_bytes and not size_bytes % self.block_length
         if self.handle.death:
             raise UserError(f"volume file {self.path}: its file system or device is gone", fix="see pairvol health")
 
@@ -425,7 +427,7 @@ class FileVolume:
         self._size_bytes = size_bytes
 
     def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
-        """Read without blocking if the whole range is cached, else return None (``DirectVolume``)."""
+        """Read without blocking if the whole range is cached, else return None."""
         if (
             self._inline_blockers
             or length_bytes > _MAX_ZERO_COPY_BYTES
@@ -444,7 +446,7 @@ class FileVolume:
         return buffer if self._read_inline(self._cache.read, (buffer,), offset_bytes) == length_bytes else None
 
     def readv_now(self, offset_bytes: int, buffers: list[memoryview]) -> bool:
-        """Fill the buffers without blocking if the whole range is cached; return success (``VectoredVolume``)."""
+        """Fill the buffers without blocking if the whole range is cached; return success."""
         done = self._read_inline(os.preadv if self._is_in_memory else self._cache.read, buffers, offset_bytes)
         return done == (len(buffers[0]) if len(buffers) == 1 else sum(map(len, buffers)))
 
@@ -489,7 +491,7 @@ class FileVolume:
     def submit_reads(
         self, extents: Sequence[tuple[int, int]], done: Callable[[Sequence[Buffer] | Exception], None]
     ) -> bool:
-        """Start small reads that are probably not cached (``BatchVolume``)."""
+        """Start small reads that are probably not cached."""
         if (
             self._inline_blockers
             or not self._supports_nowait
@@ -499,7 +501,7 @@ class FileVolume:
         return self._uncached_reads is not None and self._uncached_reads.submit(extents, done)
 
     def file_range_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
-        """Return a FileRange for a zero-copy send if the whole range is cached, else None (``DirectVolume``)."""
+        """Return a FileRange for a zero-copy send if the whole range is cached, else None."""
         if self._inline_blockers or length_bytes > _MAX_ZERO_COPY_BYTES:
             return None
         if not (self._is_in_memory or self._read_inline(self._cache.prepare_send, length_bytes, offset_bytes)):
@@ -507,7 +509,7 @@ class FileVolume:
         return FileRange(self._descriptor, offset_bytes, length_bytes)
 
     def write_now(self, writes: Writes) -> bool:
-        """Write to the page cache on the event loop, unless that may wait for the disk (``DirectVolume``).
+        """Write to the page cache on the event loop, unless that may wait for the disk.
 
         Returns False if the caller must repeat the writes with :meth:`write`, which reports any error. If the disk
         hangs nevertheless, another thread takes over the loop (``loop_handoff``).
@@ -676,7 +678,7 @@ class FileVolume:
             await self._flushes.commit()
 
     def submit_flush(self, done: Callable[[Exception | None], None]) -> bool:
-        """Start a flush, unless :meth:`flush` would return at once (``BatchVolume``)."""
+        """Start a flush, unless :meth:`flush` would return at once."""
         if self._is_in_memory or self.read_only:
             return False
         self._flushes.submit((), done)
@@ -685,7 +687,7 @@ class FileVolume:
     def submit_writes(
         self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool = False
     ) -> bool:
-        """Start FUA writes that can share a flush (``BatchVolume``). Other writes gain nothing from a batch."""
+        """Start FUA writes that can share a flush. Other writes gain nothing from a batch."""
         if not (fua and self._can_share_flush(writes)):
             return False
         self._flushes.submit(writes, done)
@@ -707,6 +709,9 @@ class FileVolume:
         self.unflushed.end_flush(number)
         self.needs_first_flush = False
         self._raise_if_writes_lost()
+
+    def is_unmap_slow(self, *, is_first_piece: bool = False) -> bool:
+        return self.is_unmap_proportional
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         """Unmap a range, in pieces if that can take long, so that a healthy disk does not count as stalled."""
@@ -747,7 +752,7 @@ class FileVolume:
     async def read_allocated(
         self, extents: Sequence[tuple[int, int]], *, is_uncached: bool
     ) -> Sequence[tuple[int, Buffer]]:
-        """Read the allocated parts of ``extents`` with one thread handoff (``ScannableVolume``)."""
+        """Read the allocated parts of ``extents`` with one thread handoff."""
 
         def scan() -> list[tuple[int, Buffer]]:
             if is_uncached:

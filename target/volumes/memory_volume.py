@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from storage_model.volume import Buffer, Extent
+from target.volume import Volume
 
 CHUNK_BYTES = 64 << 10
 
@@ -21,17 +22,19 @@ def _bit_mask(first: int, count: int) -> int:
     return ((1 << count) - 1) << first
 
 
-class MemoryVolume:
+class MemoryVolume(Volume):
     """A volume in memory. ``size_bytes`` must be a multiple of ``block_length``, which must divide 64 KiB.
 
     The contents are lost when the process exits. No method suspends, and flush and FUA are no-ops.
     """
 
+    has_atomic_writes = True
+
     def __init__(self, size_bytes: int, block_length: int = 512) -> None:
         if CHUNK_BYTES % block_length or size_bytes % block_length or size_bytes <= 0:
             raise ValueError(f"{size_bytes} bytes are not a whole number of {block_length}-byte blocks")
         self._size_bytes = size_bytes
-        self._block_length = block_length
+        self.block_length = block_length
         self._chunks: dict[int, _Chunk] = {}
 
     @property
@@ -39,16 +42,12 @@ class MemoryVolume:
         return self._size_bytes
 
     @property
-    def block_length(self) -> int:
-        return self._block_length
-
-    @property
     def used_bytes(self) -> int:
         return min(self._size_bytes, len(self._chunks) * CHUNK_BYTES)
 
     async def grow(self, size_bytes: int) -> None:
         """Grow the volume. The new blocks read as zeros."""
-        assert size_bytes > self._size_bytes and not size_bytes % self._block_length
+        assert size_bytes > self._size_bytes and not size_bytes % self.block_length
         self._size_bytes = size_bytes
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
@@ -73,7 +72,7 @@ class MemoryVolume:
             if chunk is None:
                 chunk = self._chunks[index] = _Chunk()
             chunk.data[start:end] = data
-            chunk.mapped |= _bit_mask(start // self._block_length, len(data) // self._block_length)
+            chunk.mapped |= _bit_mask(start // self.block_length, len(data) // self.block_length)
             return
 
         source = memoryview(data)
@@ -82,14 +81,11 @@ class MemoryVolume:
             if chunk is None:
                 chunk = self._chunks[index] = _Chunk()
             chunk.data[start : start + count] = source[done : done + count]
-            chunk.mapped |= _bit_mask(start // self._block_length, count // self._block_length)
+            chunk.mapped |= _bit_mask(start // self.block_length, count // self.block_length)
 
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         """Write the data. Every write is atomic here, because it never suspends and no data survives a crash."""
         await self.write(offset_bytes, data)
-
-    async def erase_atomic_journal(self) -> None:
-        return
 
     async def flush(self) -> None:
         return
@@ -99,7 +95,7 @@ class MemoryVolume:
             chunk = self._chunks[index]
             start = max(offset_bytes - index * CHUNK_BYTES, 0)
             stop = min(offset_bytes + length_bytes - index * CHUNK_BYTES, CHUNK_BYTES)
-            chunk.mapped &= ~_bit_mask(start // self._block_length, (stop - start) // self._block_length)
+            chunk.mapped &= ~_bit_mask(start // self.block_length, (stop - start) // self.block_length)
             if chunk.mapped:
                 chunk.data[start:stop] = bytes(stop - start)
             else:
@@ -138,7 +134,7 @@ class MemoryVolume:
             count = (~mapped & (mapped + 1)).bit_length() - 1  # the trailing ones
             mapped >>= count
             start = position + skip
-            runs.append((start * self._block_length, (start + count) * self._block_length))
+            runs.append((start * self.block_length, (start + count) * self.block_length))
             position = start + count
         return runs
 

@@ -14,10 +14,11 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 from storage_model.errors import UserError
-from storage_model.volume import Buffer, Extent, InTransition, MediumFailure, Volume, VolumeError
+from storage_model.volume import Buffer, Extent, InTransition, MediumFailure, VolumeError
+from target.volume import Volume
 from target.volumes.network_volume import (
     REQUEST_TIMEOUT_SECONDS,
     DoneCallback,
@@ -141,15 +142,23 @@ class _Write(NamedTuple):
     data: bytes = b""
 
 
-class _UngatedReader:
-    """The reads of a ``Volume`` on a new connection, to which host requests have no access yet."""
+class _UngatedReader(Volume):
+    """A read-only view of the export on a new connection, to which host requests have no access yet."""
 
-    def __init__(self, size_bytes: int, read: Callable[[int, int], Awaitable[Buffer]]) -> None:
-        self.size_bytes = size_bytes
-        self.read = read
+    size_bytes: int
 
-    async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
-        return [Extent(offset_bytes, length_bytes, is_mapped=True)]
+    def __init__(self, volume: Volume, read: Callable[[int, int], Awaitable[Buffer]]) -> None:
+        self.size_bytes = volume.size_bytes
+        self.block_length = volume.block_length
+        self._read = read
+
+    async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
+        return await self._read(offset_bytes, length_bytes)
+
+    async def write(self, *_: object, **options: object) -> None:
+        raise AssertionError("the export must not change before the replay")
+
+    unmap = flush = close = write
 
 
 class NbdVolume(NetworkVolume):
@@ -354,8 +363,8 @@ class NbdVolume(NetworkVolume):
         self.disconnected.clear()
 
         if self.check_content is not None:
-            reader = _UngatedReader(self.size_bytes, partial(self._read, self._request_ungated))
-            await self.check_content(cast(Volume, reader))
+            reader = _UngatedReader(self, partial(self._read, self._request_ungated))
+            await self.check_content(reader)
         for change in self._unflushed:
             await self._request_ungated(partial(self._submit_write, change))
 

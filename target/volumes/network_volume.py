@@ -15,6 +15,7 @@ from math import inf
 from typing import Any, TypeAlias
 
 from storage_model.volume import Extent, InTransition, MediumFailure, SpaceExhausted, VolumeError
+from target.volume import Volume
 
 log = logging.getLogger("pairvol.array")
 
@@ -51,12 +52,14 @@ def build_extents(start: int, end: int, mapped: Iterable[tuple[int, int]], block
     return [Extent(first, last - first, is_mapped=bool(number % 2)) for number, (first, last) in spans if first < last]
 
 
-class NetworkVolume:
+class NetworkVolume(Volume):
     """The base class of volumes on a storage server (NBD or RBD).
 
     Every request first passes a gate. An open gate lets requests go to the server. A closed gate holds or fails them,
     for example during a reconnect. Initially the gate holds them.
     """
+
+    size_bytes: int
 
     def __init__(self, name: str, volume_id: str, size_bytes: int, block_length: int) -> None:
         self.name = name

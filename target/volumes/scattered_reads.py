@@ -2,8 +2,9 @@
 
 from collections.abc import Sequence
 
-from storage_model.volume import Buffer, Volume
+from storage_model.volume import Buffer
 from target.runtime.background_tasks import gather_all
+from target.volume import Volume
 
 
 async def read_ranges(volume: Volume, ranges: Sequence[tuple[int, int]]) -> list[Buffer]:
@@ -11,8 +12,7 @@ async def read_ranges(volume: Volume, ranges: Sequence[tuple[int, int]]) -> list
 
     On recent kernels, a failed ``read_now`` starts the readahead, so the second attempt often needs no thread either.
     """
-    read_now = getattr(volume, "read_now", None)  # isinstance with DirectVolume takes longer than a cached read
-    found = [(read_now and read_now(*each)) or b"" for each in ranges]
+    found = [volume.read_now(*each) or b"" for each in ranges]
 
     async def read(index: int) -> None:
         found[index] = await volume.read(*ranges[index])

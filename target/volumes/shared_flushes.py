@@ -21,7 +21,7 @@ from asyncio import Future, create_task
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from operator import not_
-from typing import Final, NamedTuple, Protocol, TypeAlias, runtime_checkable
+from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from storage_model.volume import Buffer, VolumeError, Writes
 from target.runtime import eager
@@ -51,7 +51,6 @@ class _Failure(NamedTuple):
     error: VolumeError
 
 
-@runtime_checkable
 class FlushableVolume(Protocol):
     """The volume whose flushes are shared."""
 

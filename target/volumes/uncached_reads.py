@@ -40,7 +40,7 @@ class _Batch:
 
 
 class UncachedReads:
-    """``BatchVolume.submit_reads`` for one file.
+    """``Volume.submit_reads`` for one file.
 
     ``read_now`` reads from the page cache or returns None. ``read_blocking`` runs in one of the ``workers``, and raises
     MediumFailure. A batch of several reads fails with NotStarted after ``BATCH_TIMEOUT_SECONDS``, so that one slow read

@@ -11,6 +11,7 @@ from target.replication.link.interface import LinkDown
 from target.replication.link.scheduler import LinkScheduler, Traffic, Transfer
 from target.replication.replica.replica import Replica
 from target.runtime.eager import EagerFuture
+from target.volume import Volume
 from tests.model_check.stepped_loop import SteppedLoop
 
 BLOCK = 512
@@ -114,13 +115,14 @@ class _DelayedTransfer(Transfer):
         return length_bytes
 
 
-class NumberVolume:
-    """A ``CachedVolume`` of one block whose content is a number, without latency.
+class NumberVolume(Volume):
+    """A volume of one block whose content is a number, without latency.
 
     Writes reach the disk immediately and survive a crash. After :meth:`fails`, the next flush reports that all writes
     since then were lost.
     """
 
+    has_lost_writes = False
     flushed = -1
     """The content that survives a power loss; -1 if all writes survive."""
 
@@ -155,12 +157,6 @@ class NumberVolume:
         self._put(writes[-1][1][0])
         return True
 
-    def read_now(self, offset_bytes: int, length_bytes: int) -> None:
-        """Decline the synchronous path, so that the waits of the asynchronous one are explored."""
-
-    def file_range_now(self, offset_bytes: int, length_bytes: int) -> None:
-        """Return None, because there is no backing file."""
-
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         self._put(0)
 
@@ -182,10 +178,9 @@ class NumberVolume:
 
 
 class PlainNumber(NumberVolume):
-    """A ``VectoredVolume``, which lets transports start writes on the fast path."""
+    """A volume that lets transports start writes on the fast path."""
 
-    def readv_now(self, offset_bytes: int, places: list[memoryview]) -> bool:
-        return False
+    has_fast_path = True
 
 
 class CachedNumber(NumberVolume):

@@ -14,6 +14,7 @@ from typing import Any, cast
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.volume import Extent, MediumFailure, NotStarted, SpaceExhausted, VolumeError, Writes
+from target.volume import Volume
 from target.volumes.shared_flushes import FlushableVolume, SharedFlushes
 from target.volumes.unflushed_writes import UnflushedWrites
 from tests.simulation.journal import Journal
@@ -150,12 +151,14 @@ class CountedFlushes(SharedFlushes):
         await super()._follow_latest_flush()
 
 
-class SimulatedVolume:
-    """A simulated ``Volume`` and ``CachedVolume`` that also takes about half of all writes synchronously.
+class SimulatedVolume(Volume):
+    """A simulated volume with a write cache, which takes about half of all writes synchronously.
 
     Eligibility alternates every eight write numbers, so that concurrent writes are mirrored as one batch. Flushes and
     FUA writes use the group commit of ``FileVolume``.
     """
+
+    has_fast_path = has_batch_io = True
 
     def __init__(self, disk: Disk, name: str, size_bytes: int, volume_id: str = "") -> None:
         self._disk = disk
@@ -195,6 +198,9 @@ class SimulatedVolume:
         had_lost_writes = self.has_lost_writes
         self.unflushed.clear_lost()
         return had_lost_writes
+
+    def watch_losses(self, on_loss: Callable[[], None]) -> None:
+        self.unflushed.on_loss = on_loss
 
     def rewrite_in_place(self) -> None:
         """Make the whole volume durable, as if a host had read it, rewritten it and flushed."""
@@ -309,15 +315,6 @@ class SimulatedVolume:
 
         asyncio.create_task(read_each()).add_done_callback(on_read)
         return True
-
-    def submit_writes(self, writes: object, done: object, *, fua: bool = False) -> bool:
-        return False
-
-    def submit_flush(self, done: object) -> bool:
-        return False
-
-    def file_range_now(self, offset_bytes: int, length_bytes: int) -> None:
-        """Return None, because there is no backing file."""
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         await self._write(offset_bytes, bytes(length_bytes), fua=False)

@@ -6,6 +6,7 @@ from typing import Any
 
 from storage_model.volume import Extent, MediumFailure, SpaceExhausted
 from target.snapshots.side_file import SECTOR_BYTES
+from target.volume import Volume
 from tests.simulation.disks import BLOCK, Disk
 
 
@@ -74,7 +75,7 @@ class SimulatedSideFiles:
         self._storage.require_space()
 
 
-class SimulatedSideFile:
+class SimulatedSideFile(Volume):
     """A side file. A power loss or a failed flush keeps an arbitrary subset of its unflushed pages and sectors."""
 
     block_length = SECTOR_BYTES

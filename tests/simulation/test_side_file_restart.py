@@ -8,8 +8,9 @@ import pytest
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
-from storage_model.volume import MediumFailure, Volume
+from storage_model.volume import MediumFailure
 from target.snapshots.side_file import SideFile, side_file_bytes
+from target.volume import Volume
 from tests.simulation.disks import Disk
 from tests.simulation.journal import Journal
 from tests.simulation.side_files import SideFileDisk, SimulatedSideFile

@@ -119,10 +119,10 @@ class FakeDisk(MemoryVolume):
             self._apply(change)
 
     def enable_fast_path(self) -> None:
-        """Implement ``DirectVolume`` and ``VectoredVolume``, like a cached file. Call before the disk is attached."""
+        """Accept synchronous I/O, like a cached file. Call before the disk is attached."""
         self.read_now, self.write_now = self._read_now, self._write_now
         self.file_range_now = lambda offset_bytes, length_bytes: FileRange(-1, offset_bytes, length_bytes)
-        self.readv_now = lambda offset_bytes, buffers: False
+        self.has_fast_path = True
 
     def calls_of(self, operation: Operation) -> list[Call]:
         return [call for call in self.calls if call.operation == operation]

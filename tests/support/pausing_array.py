@@ -5,9 +5,10 @@ import runpy
 import sys
 from pathlib import Path
 
-from storage_model.volume import Buffer, Volume
+from storage_model.volume import Buffer
 from target.snapshots import write_back
 from target.testing.harness.waiting import wait_until
+from target.volume import Volume
 
 PAUSED = "the restore is paused"
 

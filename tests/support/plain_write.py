@@ -3,10 +3,11 @@
 from collections.abc import Awaitable, Sequence
 
 from storage_model.standards.scsi_cdb import OperationCode
-from storage_model.volume import BatchVolume, Buffer
+from storage_model.volume import Buffer
 from target.runtime.completion import Completion
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.task import ScsiTask, TaskOutcome
+from target.volume import Volume
 
 
 class _BatchOfOne:
@@ -41,7 +42,7 @@ async def execute_batched(server: DeviceServer, task: ScsiTask) -> TaskOutcome:
     return await server.execute(task)
 
 
-def submit_write(volume: BatchVolume, offset_bytes: int, data: Buffer) -> Awaitable[bool] | None:
+def submit_write(volume: Volume, offset_bytes: int, data: Buffer) -> Awaitable[bool] | None:
     """Submit one write. Return an awaitable that yields True or raises the error; None if the volume refuses it."""
     completion: Completion[bool] = Completion()
     is_started = volume.submit_writes([(offset_bytes, data)], lambda error: completion.complete(error or True))

@@ -6,8 +6,9 @@ from collections.abc import Callable, Collection, Sequence
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import SnapshotRecord
-from storage_model.volume import MediumFailure, SpaceExhausted, Volume
+from storage_model.volume import MediumFailure, SpaceExhausted
 from target.snapshots.array_snapshots import ArraySnapshots
+from target.volume import Volume
 from tests.support.fake_disk import FakeDisk
 
 SIZE_BYTES = 4 * REGION_BYTES

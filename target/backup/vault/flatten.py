@@ -130,7 +130,7 @@ class _Flattening:
 
     async def _is_hole_in_file(self, run: range) -> bool:
         is_file = self._volume.backend.regular_file is not None
-        return is_file and await is_hole(self._backed.store, *locate_run(run, self.point.size_bytes))
+        return is_file and await is_hole(self._backed.backing, *locate_run(run, self.point.size_bytes))
 
     def check_can_zero(self) -> None:
         """Raise UserError if there is damage and a replica, which the zeros would not reach."""

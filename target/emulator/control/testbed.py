@@ -25,7 +25,7 @@ from target.emulator.control.portal_control import PortalControl, wait_closed
 from target.emulator.control.volume_control import VolumeControl
 from target.emulator.faults.fault import Effect, Fault
 from target.emulator.faults.injector import FaultInjector, Timer
-from target.emulator.faults.write_cache import WriteCache, add_write_cache
+from target.emulator.faults.write_cache import WriteCache
 from target.emulator.hooks import EmulatorFaultHooks, EmulatorPortalHooks
 from target.iscsi.request_history import RequestHistory
 from target.iscsi.trace_output import Trace
@@ -221,7 +221,7 @@ class Testbed:
         self.faults.emulates_write_cache = True
         for unit in self.array.units.values():
             if unit.coordinator is None and not isinstance(unit.volume, WriteCache):
-                unit.volume = add_write_cache(unit.volume)
+                unit.volume = WriteCache(unit.volume)
 
     def _begin_outage(self, reason: str, *, loses_cache: bool, seed: int | None = None) -> None:
         if self._power_return is not None:

@@ -8,8 +8,9 @@ from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from storage_model.volume import AtomicVolume, Buffer, EncryptingVolume, Extent, Volume
+from storage_model.volume import Buffer, Extent
 from target.emulator.faults.fault import draw
+from target.volume import Volume, VolumeFilter
 
 CACHE_BYTES = 64 << 20
 """The capacity of the cache. Older writes become durable without a flush, as they do in a disk."""
@@ -28,50 +29,51 @@ class _Write(NamedTuple):
         return max(len(self.old_data or b""), _MIN_ENTRY_BYTES)
 
 
-class WriteCache:
-    """A ``Volume`` filter that can undo unflushed writes. It has no fast-path interface, so no write bypasses it.
+class WriteCache(VolumeFilter):
+    """A filter that can undo unflushed writes. It declines the fast path and batches, so that it sees each write.
 
     FUA writes, atomic writes and UNMAP are durable at once.
     """
 
     def __init__(self, volume: Volume) -> None:
-        self._volume = volume
+        super().__init__(volume)
+        self.has_atomic_writes = volume.has_atomic_writes
+        self.can_replace_key = volume.can_replace_key
         self._writes: deque[_Write] = deque()
         self._used_bytes = 0
         self._lock = Lock()  # keeps the log in the order in which the writes took effect
 
-    @property
-    def size_bytes(self) -> int:
-        return self._volume.size_bytes
-
-    @property
-    def block_length(self) -> int:
-        return self._volume.block_length
-
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
-        return await self._volume.read(offset_bytes, length_bytes)
+        return await self.backing.read(offset_bytes, length_bytes)
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         async with self._lock:
-            old_data = None if fua else bytes(await self._volume.read(offset_bytes, len(data)))
-            await self._volume.write(offset_bytes, data, fua=fua)
+            old_data = None if fua else bytes(await self.backing.read(offset_bytes, len(data)))
+            await self.backing.write(offset_bytes, data, fua=fua)
             self._record(offset_bytes, len(data), old_data)
 
     async def flush(self) -> None:
         async with self._lock:
-            await self._volume.flush()
+            await self.backing.flush()
             self._clear()
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         async with self._lock:
-            await self._volume.unmap(offset_bytes, length_bytes)
+            await self.backing.unmap(offset_bytes, length_bytes)
             self._record(offset_bytes, length_bytes, None)
 
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
-        return await self._volume.block_status(offset_bytes, length_bytes)
+        return await self.backing.block_status(offset_bytes, length_bytes)
 
-    async def close(self) -> None:
-        await self._volume.close()
+    async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
+        async with self._lock:
+            await self.backing.write_atomic(offset_bytes, data)
+            self._record(offset_bytes, len(data), None)
+
+    async def replace_key(self) -> None:
+        async with self._lock:
+            await self.backing.replace_key()
+            self._clear()  # a power cut must not bring erased data back
 
     async def discard(self, seed: int | None) -> int:
         """Undo the unflushed writes, and return their number. Raises ``VolumeError``.
@@ -96,18 +98,18 @@ class WriteCache:
                     await self._restore(blocks, old_data, exposed)
                     lost += 1
 
-            await self._volume.flush()
+            await self.backing.flush()
             self._clear()
             return lost
 
     async def _restore(self, blocks: range, old_data: bytes, exposed: set[int]) -> None:
         length = self.block_length
         if exposed.issuperset(blocks):
-            await self._volume.write(blocks.start * length, old_data)
+            await self.backing.write(blocks.start * length, old_data)
             return
         for block in sorted(exposed.intersection(blocks)):
             start = (block - blocks.start) * length
-            await self._volume.write(block * length, old_data[start : start + length])
+            await self.backing.write(block * length, old_data[start : start + length])
 
     def _record(self, offset_bytes: int, length_bytes: int, old_data: bytes | None) -> None:
         blocks = range(offset_bytes // self.block_length, (offset_bytes + length_bytes) // self.block_length)
@@ -119,34 +121,3 @@ class WriteCache:
     def _clear(self) -> None:
         self._writes.clear()
         self._used_bytes = 0
-
-
-class _AtomicWriteCache(WriteCache):
-    """The cache of an ``AtomicVolume``."""
-
-    async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
-        assert isinstance(self._volume, AtomicVolume)
-        async with self._lock:
-            await self._volume.write_atomic(offset_bytes, data)
-            self._record(offset_bytes, len(data), None)
-
-    async def erase_atomic_journal(self) -> None:
-        assert isinstance(self._volume, AtomicVolume)
-        await self._volume.erase_atomic_journal()
-
-
-class _EncryptingWriteCache(_AtomicWriteCache):
-    """The cache of an ``EncryptingVolume``."""
-
-    async def replace_key(self) -> None:
-        assert isinstance(self._volume, EncryptingVolume)
-        async with self._lock:
-            await self._volume.replace_key()
-            self._clear()  # a power cut must not bring erased data back
-
-
-def add_write_cache(volume: Volume) -> WriteCache:
-    """Wrap ``volume`` in a cache that supports the same commands."""
-    if isinstance(volume, EncryptingVolume):
-        return _EncryptingWriteCache(volume)
-    return _AtomicWriteCache(volume) if isinstance(volume, AtomicVolume) else WriteCache(volume)

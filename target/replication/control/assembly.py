@@ -12,7 +12,6 @@ from storage_model.pair.record import PairRecord
 from storage_model.pair.replica_state import PairIdentity
 from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
 from storage_model.reservations.replicated import ReservationRecord
-from storage_model.volume import Volume
 from target.replication.control.control import PairControl
 from target.replication.control.group import PairGroup
 from target.replication.control.reservations import PairReservations, ReservationRecordStore
@@ -32,6 +31,7 @@ from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.reservation_effects import LocalReservations
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.snapshot_volume import SnapshotVolume
+from target.volume import Volume
 
 
 class PairStore(RecordStore, ReservationRecordStore, Protocol):

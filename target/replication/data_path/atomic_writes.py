@@ -4,9 +4,7 @@ The logical unit's range lock cannot serve for the peer's writes. A read holds t
 it, and the peer confirms only after its write has completed. The lock here covers the local disk access alone.
 """
 
-from typing import cast
-
-from storage_model.volume import AtomicVolume, Buffer, VolumeError
+from storage_model.volume import Buffer, VolumeError
 from target.replication.replica import local_disk, record_changes
 from target.replication.replica.replica import Replica
 from target.scsi.unit.block_range_lock import BlockRangeLock
@@ -28,7 +26,7 @@ class AtomicWrites:
         held = await self._lock.acquire_exclusive(offset_bytes, offset_bytes + len(data))
         try:
             if replica.identity.has_atomic_writes:
-                await cast(AtomicVolume, replica.volume).write_atomic(offset_bytes, data)
+                await replica.volume.write_atomic(offset_bytes, data)
             else:
                 await self._write_with_log(offset_bytes, data)
         finally:

@@ -33,7 +33,7 @@ from storage_model.pair.extents import Extents, intersect_extents, merge_extents
 from storage_model.pair.states import PairRole, PairState, Side
 from storage_model.protocol.copy_frames import DigestFlag, decode_regions, encode_regions
 from storage_model.protocol.link_frames import MAX_READ_LENGTH, Answer, Frame, FrameType
-from storage_model.volume import Buffer, MediumFailure, ScannableVolume
+from storage_model.volume import Buffer, MediumFailure
 from target.replication.data_path.holes import check_done
 from target.replication.link.interface import LinkDown
 from target.replication.replica.replica import Replica
@@ -182,12 +182,14 @@ async def _read_allocated(
     # stalled read at an S-VOL is caught by the link's request timeout.
     disk = replica.watched_disk if is_p_vol and not is_resync else replica.volume
 
-    if isinstance(disk, ScannableVolume):
+    if disk is replica.volume:
         is_source_s_vol = replica.record.committed.source is Side.S_VOL
         # The target of the copy is the P-VOL if the source is the S-VOL, and vice versa.
         is_target = is_p_vol == is_source_s_vol
         with suppress(MediumFailure):  # the reads below locate the error
-            return await disk.read_allocated(extents, is_uncached=is_target and DigestFlag.UNCACHED in flags), ()
+            found = await replica.volume.read_allocated(extents, is_uncached=is_target and DigestFlag.UNCACHED in flags)
+            if found is not None:
+                return found, ()
 
     # Find the allocated ranges, rounded outwards to whole blocks.
     allocated: list[tuple[int, int]] = []

@@ -58,7 +58,7 @@ class ForwardedWrites:
     def submit_writes(
         self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool = False
     ) -> bool:
-        """Forward writes that were admitted just now, as one batch (``BatchVolume``)."""
+        """Forward writes that were admitted just now, as one batch (``Volume.submit_writes``)."""
         replica = self._replica
         heartbeat = replica.peer.heartbeat
         if heartbeat is None or replica.peer.pair is None or replica.group.is_partitioned:
@@ -122,7 +122,7 @@ class ForwardedWrites:
 
 
 def _decode_error(reply: Frame | LinkDown, peer: str) -> Exception | None:
-    """Return the ``BatchVolume`` result for the answer to FORWARD_WRITES.
+    """Return the ``submit_writes`` result for the answer to FORWARD_WRITES.
 
     None means success. NotStarted means that nothing was written, and InTransition that the host must retry because the
     outcome is unknown. Any other error is the one with which the write has failed at the peer.

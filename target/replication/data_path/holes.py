@@ -8,12 +8,12 @@ from storage_model.pair.extents import Extents, intersect_extents, merge_extents
 from storage_model.pair.zeros import find_zero_mask, split_at_zeros
 from storage_model.protocol.copy_frames import decode_holes, encode_holes
 from storage_model.protocol.link_frames import Answer, Frame, FrameType, WriteFlag
-from storage_model.volume import Buffer, Volume
+from storage_model.volume import Buffer
 from target.replication.link.interface import LinkDown
 from target.replication.replica.disk_health import DiskWatchdog
 from target.replication.replica.replica import Replica
 from target.runtime.background_tasks import gather_all
-from target.snapshots.snapshot_volume import unmaps_slowly
+from target.volume import Volume
 
 MAX_SCANNED_EXTENTS = 32
 """The number of extents after which a search for holes starts no further query. Host writes may be waiting for it."""
@@ -58,7 +58,7 @@ async def answer_holes(volume: Volume, frame: Frame) -> Frame:
     """Answer a HOLES frame. Raises RemoteProtocolError or VolumeError."""
     _, end = decode_holes(frame.payload, frame.offset_bytes, volume.size_bytes)
     payload = encode_holes(*await find_holes(volume, frame.offset_bytes, end))
-    return Frame(FrameType.ANSWER, offset_bytes=int(unmaps_slowly(volume)), payload=payload)
+    return Frame(FrameType.ANSWER, offset_bytes=int(volume.is_unmap_slow()), payload=payload)
 
 
 async def find_peer_holes(replica: Replica, start: int, end: int, flags: int = 0) -> PeerHoles:

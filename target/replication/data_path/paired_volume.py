@@ -5,23 +5,12 @@ While the pair is in SMPL, commands go directly to the local volume.
 
 from collections.abc import Awaitable, Callable, Sequence
 from operator import itemgetter
-from typing import TypeAlias, TypeVar, cast
+from typing import TypeAlias, TypeVar
 
 from storage_model.errors import CheckCondition
 from storage_model.pair.states import PairRole, PairState
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
-from storage_model.volume import (
-    AtomicVolume,
-    Buffer,
-    DirectVolume,
-    Extent,
-    FileRange,
-    InTransition,
-    MediumFailure,
-    Pieces,
-    VectoredVolume,
-    Writes,
-)
+from storage_model.volume import Buffer, Extent, FileRange, InTransition, MediumFailure, Pieces, Writes
 from target.replication.data_path.confirmed_reads import ConfirmedReads
 from target.replication.data_path.host_access import check_read, check_write
 from target.replication.data_path.p_vol import PrimaryVolume
@@ -31,8 +20,7 @@ from target.replication.replica import local_disk
 from target.replication.replica.replica import Replica
 from target.runtime import eager
 from target.runtime.background_tasks import RunningTasks
-from target.snapshots.snapshot_volume import unmaps_slowly
-from target.volumes.zeroing import write_zeros
+from target.volume import VolumeFilter
 
 T = TypeVar("T")
 _Source: TypeAlias = Callable[[int, int], Awaitable[T]]
@@ -42,31 +30,22 @@ _SMPL = PairRole.SMPL
 _P_VOL = PairRole.P_VOL
 
 
-class PairedVolume:
-    """The volume that hosts read and write. It routes each operation by the replica's role: SMPL, P-VOL or S-VOL.
+class PairedVolume(VolumeFilter):
+    """The volume that hosts read and write. It routes each operation by the replica's role: SMPL, P-VOL or S-VOL."""
 
-    It implements ``Volume``, ``BatchVolume`` and ``SlowUnmapVolume``. It also supports the non-blocking I/O of
-    ``DirectVolume`` and ``VectoredVolume``, and the atomic writes of ``AtomicVolume``, if the local volume does.
-    """
+    has_batch_io = True
 
     def __init__(self, replica: Replica, primary: PrimaryVolume, secondary: SecondaryVolume) -> None:
+        super().__init__(replica.volume)
+        self.has_fast_path = replica.volume.has_fast_path
+        self.has_atomic_writes = replica.identity.has_atomic_writes
+
         self._replica = replica
-        self._direct = replica.volume if isinstance(replica.volume, DirectVolume) else None
-
-        # Callers detect the optional interfaces by these attributes, so they exist only if the volume has them.
-        if isinstance(replica.volume, VectoredVolume):
-            self._vectored = replica.volume
-            self.readv_now = self._readv_now
-        if replica.identity.has_atomic_writes:
-            self.write_atomic = self._write_atomic
-            self.erase_atomic_journal = cast(AtomicVolume, replica.volume).erase_atomic_journal
-
         self._atomic_writes = secondary.atomic_writes
         self._primary = primary
         self._secondary = secondary
         self._confirmed_reads = ConfirmedReads(replica)
         self._read_batches = ReadBatches(replica, self._confirmed_reads, self._atomic_writes, self._read_again)
-        self.block_length = replica.volume.block_length
         self._tasks = RunningTasks()
 
     @property
@@ -76,12 +55,12 @@ class PairedVolume:
 
     def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
         """Read without blocking, in any role. Return None if the data may be stale or would need waiting for."""
-        if self._direct is None or not (self._replica.can_read_locally or self._replica.can_read_by_lease):
+        if not (self._replica.can_read_locally or self._replica.can_read_by_lease):
             return None
         if self._atomic_writes.is_in_use:
             return None
 
-        data = self._direct.read_now(offset_bytes, length_bytes)
+        data = self.backing.read_now(offset_bytes, length_bytes)
         if self._replica.can_read_locally or self._confirmed_reads.is_covered_by_lease([(offset_bytes, length_bytes)]):
             return data
         return None
@@ -92,32 +71,32 @@ class PairedVolume:
         There is none with automatic failover, because the socket may read the file after the pair has reached PAIR.
         """
         replica = self._replica
-        if self._direct is None or not replica.can_read_locally:
+        if not replica.can_read_locally:
             return None
         if replica.has_auto_failover or self._atomic_writes.is_in_use:
             return None
-        return self._direct.file_range_now(offset_bytes, length_bytes)
+        return self.backing.file_range_now(offset_bytes, length_bytes)
 
     def write_now(self, writes: Writes) -> bool:
         """Write without blocking. Only an unpaired (SMPL) volume with no pair change in progress can do that."""
         replica = self._replica
         gate = self._replica.host_gate
-        if replica.role is not _SMPL or self._direct is None or gate.close_count or not replica.is_stable:
+        if replica.role is not _SMPL or gate.close_count or not replica.is_stable:
             return False
         gate.enter_nowait()
         try:
-            return self._direct.write_now(writes)
+            return self.backing.write_now(writes)
         finally:
             gate.leave()
 
-    def _readv_now(self, offset_bytes: int, buffers: list[memoryview]) -> bool:
+    def readv_now(self, offset_bytes: int, buffers: list[memoryview]) -> bool:
         """Read into several buffers without blocking. Return False if the read would block or the data may be stale."""
         replica = self._replica
         if self._atomic_writes.is_in_use:
             return False
         if replica.can_read_locally:
-            return self._vectored.readv_now(offset_bytes, buffers)
-        if not replica.can_read_by_lease or not self._vectored.readv_now(offset_bytes, buffers):
+            return self.backing.readv_now(offset_bytes, buffers)
+        if not replica.can_read_by_lease or not self.backing.readv_now(offset_bytes, buffers):
             return False
         return self._confirmed_reads.is_covered_by_lease([(offset_bytes, sum(map(len, buffers)))])
 
@@ -193,7 +172,7 @@ class PairedVolume:
         """Write ``data`` on the general path. While the pair is mirroring, return only when both replicas have it."""
         await self._write_or_unmap(offset_bytes, len(data), data, fua)
 
-    async def _write_atomic(self, offset_bytes: int, data: Buffer) -> None:
+    async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         """Write ``data`` durably, so that each replica has all of it or none, even after a crash."""
         await self._write_or_unmap(offset_bytes, len(data), data, True, atomic=True)
 
@@ -202,23 +181,23 @@ class PairedVolume:
         await self._write_or_unmap(offset_bytes, length_bytes, None, False)
 
     async def write_zeros(self, offset_bytes: int, length_bytes: int) -> None:
-        """Write zeros to both replicas, without sending them over the link (``ZeroingVolume``)."""
+        """Write zeros to both replicas, without sending them over the link."""
         await self._write_or_unmap(offset_bytes, length_bytes, None, False, allocate=True)
 
-    def is_unmap_slow(self, *, is_first_piece: bool) -> bool:
+    def is_unmap_slow(self, *, is_first_piece: bool = False) -> bool:
         """Return True if either replica unmaps slowly, or may do so. A long unmap would then count as a stalled disk.
 
         The first piece is always short, because only the reply to it shows whether the peer is slow. The target
         of a resync has a resync image, and a closed write gate may be the start of a resync.
         """
         replica = self._replica
-        if unmaps_slowly(replica.volume):
+        if replica.volume.is_unmap_slow():
             return True
         may_resync = replica.state is PairState.COPY or replica.host_gate.close_count > 0
         return replica.role is PairRole.P_VOL and (is_first_piece or replica.peer.unmaps_slowly or may_resync)
 
     async def skip_holes(self, pieces: Pieces) -> Pieces:
-        """Return the ``pieces`` that need no unmap (``SlowUnmapVolume``). There are none during a pair change."""
+        """Return the ``pieces`` that need no unmap. There are none during a pair change."""
         replica = self._replica
         if replica.role is PairRole.S_VOL or replica.host_gate.close_count or not replica.is_stable:
             return ()
@@ -273,11 +252,11 @@ class PairedVolume:
             if role is PairRole.S_VOL:
                 await self._secondary.write(offset_bytes, length_bytes, data, fua=fua, atomic=atomic, allocate=allocate)
             elif allocate:
-                await write_zeros(replica.volume, offset_bytes, length_bytes)
+                await replica.volume.write_zeros(offset_bytes, length_bytes)
             elif data is None:
                 await replica.volume.unmap(offset_bytes, length_bytes)
             elif atomic:
-                await cast(AtomicVolume, replica.volume).write_atomic(offset_bytes, data)
+                await replica.volume.write_atomic(offset_bytes, data)
             else:
                 await replica.volume.write(offset_bytes, data, fua=fua)
         finally:
@@ -333,10 +312,6 @@ class PairedVolume:
         """Raise CheckCondition or VolumeError if a read must fail instead of being repeated after a pair change."""
         self._check_wwid_kept()
         check_read(self._replica)
-
-    async def close(self) -> None:
-        """Close the local volume."""
-        await self._replica.volume.close()
 
 
 def _has_lost_wwid(replica: Replica) -> bool:

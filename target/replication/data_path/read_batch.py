@@ -13,7 +13,7 @@ from typing import NamedTuple, cast
 from storage_model.pair.replica_state import ReadMode
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.forward_frames import MAX_CONFIRM_EXTENTS
-from storage_model.volume import BatchVolume, Buffer, DirectVolume, NotStarted
+from storage_model.volume import Buffer, NotStarted
 from target.replication.data_path.atomic_writes import AtomicWrites
 from target.replication.data_path.confirmed_reads import ConfirmedReads
 from target.replication.replica.replica import Replica
@@ -30,7 +30,7 @@ class _Batch(NamedTuple):
 
 
 class ReadBatches:
-    """``BatchVolume.submit_reads`` for one replica. The ``read`` callback is the general read path."""
+    """``Volume.submit_reads`` for one replica. The ``read`` callback is the general read path."""
 
     def __init__(
         self,
@@ -43,18 +43,17 @@ class ReadBatches:
         self._confirmed_reads = confirmed_reads
         self._atomic_writes = atomic_writes
         self._read = read
-        self._direct = replica.volume if isinstance(replica.volume, DirectVolume) else None
-        self._batch_volume = replica.volume if isinstance(replica.volume, BatchVolume) else None
+        self._volume = replica.volume
         self._tasks = BackgroundTasks(f"pair {replica.identity.name}")
 
     def submit(self, extents: Sequence[tuple[int, int]], done: Callable[[Sequence[Buffer] | Exception], None]) -> bool:
         """Start the reads. Return False if they would have to wait for a write, a resync or a pair change."""
-        if self._direct is None or len(extents) > MAX_CONFIRM_EXTENTS or not self._can_read(extents):
+        if not self._volume.has_fast_path or len(extents) > MAX_CONFIRM_EXTENTS or not self._can_read(extents):
             return False
 
         # The reads run in a callback of their own, so that a stalled disk does not block the caller.
         batch = _Batch(extents, [], done, self._get_phase())
-        self._replica.link.call_soon(partial(self._start, self._direct, batch))
+        self._replica.link.call_soon(partial(self._start, batch))
         return True
 
     def _can_read(self, extents: Sequence[tuple[int, int]]) -> bool:
@@ -65,7 +64,7 @@ class ReadBatches:
             return False
         return not self._needs_range_lock() or replica.range_lock.is_free(extents)
 
-    def _start(self, volume: DirectVolume, batch: _Batch) -> None:
+    def _start(self, batch: _Batch) -> None:
         """Take what the cache has, under the disk watchdog. Only the rest goes to the disk."""
         if batch.began_in != self._get_phase() or not self._can_read(batch.extents):
             self._decline(batch)
@@ -73,7 +72,7 @@ class ReadBatches:
 
         watchdog = self._replica.watched_disk
         io = watchdog.begin_io(lambda _: self._retry(batch))
-        batch.results.extend(starmap(volume.read_now, batch.extents))
+        batch.results.extend(starmap(self._volume.read_now, batch.extents))
         watchdog.end_io(io)
         if io.has_timed_out:
             return
@@ -126,10 +125,10 @@ class ReadBatches:
                 finish(result)
 
         locked = list(dict.fromkeys(extents)) if self._needs_range_lock() else ()  # a duplicate would conflict
-        if self._batch_volume is None or not lock.try_acquire(locked):
+        if not self._volume.has_batch_io or not lock.try_acquire(locked):
             return False
 
-        if not self._batch_volume.submit_reads(extents, on_read):
+        if not self._volume.submit_reads(extents, on_read):
             lock.release(locked)
             return False
         io = watchdog.begin_io(finish)

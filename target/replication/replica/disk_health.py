@@ -9,25 +9,15 @@ import logging
 from asyncio import create_task
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 from storage_model.pair.timeouts import DISK_FLUSH_TIMEOUT_TICKS, DISK_IO_TIMEOUT_TICKS
 from storage_model.site_names import SiteNames
-from storage_model.volume import (
-    AtomicVolume,
-    BatchVolume,
-    Buffer,
-    CachedVolume,
-    DirectVolume,
-    Extent,
-    InTransition,
-    Volume,
-    Writes,
-)
+from storage_model.volume import Buffer, Extent, InTransition, Writes
 from target.runtime import eager
 from target.runtime.background_tasks import BackgroundTasks, gather_all
 from target.runtime.eager import EagerFuture
-from target.volumes.zeroing import write_zeros
+from target.volume import Volume
 
 log = logging.getLogger("pairvol.pair")
 
@@ -40,7 +30,7 @@ class DiskHealth:
     """Whether the local disk has failed or lost writes, and whether hosts have since rewritten the lost blocks."""
 
     def __init__(self, volume: Volume) -> None:
-        self._cached_volume = volume if isinstance(volume, CachedVolume) else None
+        self._volume = volume
         self.has_fault = False
         """True for a P-VOL whose disk failed while the pair was active/active, so that the peer should take over.
 
@@ -55,7 +45,7 @@ class DiskHealth:
     @property
     def has_lost_writes(self) -> bool:
         """True while the volume may lack acknowledged writes because the disk failed to store them."""
-        return self._cached_volume is not None and self._cached_volume.has_lost_writes
+        return self._volume.has_lost_writes
 
     def set_fault(self) -> None:
         """Record that the disk of an active/active P-VOL has failed."""
@@ -98,7 +88,7 @@ class DiskHealth:
         Return True if there were any. A writeback error that no flush has reported yet is found only here.
         """
         self._knows_all_losses = False
-        return self._cached_volume is not None and self._cached_volume.clear_lost_writes()
+        return self._volume.clear_lost_writes()
 
 
 class DiskStalled(InTransition):
@@ -142,8 +132,6 @@ class DiskWatchdog:
         self._sites = sites
 
         self._volume = volume
-        self._direct = volume if isinstance(volume, DirectVolume) else None
-        self._batch_volume = volume if isinstance(volume, BatchVolume) else None
 
         self._call_soon = call_soon
         self._can_fail_over = may_fail
@@ -261,7 +249,7 @@ class DiskWatchdog:
             return
 
         try:
-            is_written = not fua and self._direct is not None and self._direct.write_now(writes)
+            is_written = not fua and self._volume.write_now(writes)
         except Exception as error:  # a bug must not leave the commands waiting
             self._on_io_done(io, result, error)
             return
@@ -276,7 +264,7 @@ class DiskWatchdog:
     async def write_all(self, writes: Writes, *, fua: bool) -> None:
         """Apply ``writes`` concurrently and without a timeout. Raise the first error after all have ended."""
         result: EagerFuture[None] = EagerFuture()
-        if self._batch_volume is not None and self._batch_volume.submit_writes(writes, result.complete, fua=fua):
+        if self._volume.submit_writes(writes, result.complete, fua=fua):
             await result
         elif len(writes) == 1:
             await self._volume.write(*writes[0], fua=fua)
@@ -284,8 +272,8 @@ class DiskWatchdog:
             await gather_all(self._volume.write(offset, data, fua=fua) for offset, data in writes)
 
     def write_atomic(self, offset_bytes: int, data: Buffer) -> Awaitable[None]:
-        """Write atomically to the volume, which must be an ``AtomicVolume``, with a timeout."""
-        return self._run_with_timeout(cast(AtomicVolume, self._volume).write_atomic(offset_bytes, data))
+        """Write atomically to the volume, which must support that, with a timeout."""
+        return self._run_with_timeout(self._volume.write_atomic(offset_bytes, data))
 
     def flush(self) -> Awaitable[None]:
         """Flush the volume, with the longer timeout for flushes."""
@@ -300,7 +288,7 @@ class DiskWatchdog:
 
     def write_zeros(self, offset_bytes: int, length_bytes: int) -> Awaitable[None]:
         """Write zeros to a byte range, with a timeout."""
-        return self._run_with_timeout(write_zeros(self._volume, offset_bytes, length_bytes))
+        return self._run_with_timeout(self._volume.write_zeros(offset_bytes, length_bytes))
 
     def block_status(self, offset_bytes: int, length_bytes: int) -> Awaitable[Sequence[Extent]]:
         """Return the allocation of a byte range, with a timeout."""

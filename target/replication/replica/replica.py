@@ -36,7 +36,7 @@ from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.protocol.pair_status import ImageStatus
 from storage_model.site_names import SiteNames
-from storage_model.volume import Buffer, Volume
+from storage_model.volume import Buffer
 from target.catalog.tuning import NO_TUNING, Tuning
 from target.replication.link.interface import ReplicationLink
 from target.replication.replica.dirty_regions import DirtyRegions
@@ -51,6 +51,7 @@ from target.replication.replica.write_gate import WriteGate
 from target.runtime.background_tasks import Offload, run_inline
 from target.runtime.change_signal import ChangeSignal
 from target.runtime.pacer import Pacer
+from target.volume import Volume
 
 log = logging.getLogger("pairvol.pair")
 

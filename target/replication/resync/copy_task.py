@@ -34,7 +34,7 @@ from storage_model.pair.states import PairState
 from storage_model.pair.timeouts import UNREADABLE_MAX_BACKOFF_SECONDS, UNREADABLE_POLL_SECONDS
 from storage_model.protocol.copy_frames import DigestFlag
 from storage_model.protocol.link_frames import FrameType, WriteFlag
-from storage_model.volume import DirectVolume, MediumFailure, VolumeError
+from storage_model.volume import MediumFailure, VolumeError
 from target.replication.data_path.comparison import (
     copy_differences,
     find_differences,
@@ -94,7 +94,6 @@ class CopyTask:
     def __init__(self, replica: Replica, primary: PrimaryVolume) -> None:
         self._replica = replica
         self._primary = primary
-        self._direct = replica.volume if isinstance(replica.volume, DirectVolume) else None
         self._next_region = 0
         self._pacing = PacedJob(
             replica.copy.pacer,
@@ -577,7 +576,7 @@ class CopyTask:
     async def _send(self, start: int, length: int) -> None:
         """Send a locked byte range of the P-VOL to the S-VOL, or repair a single bad block from the S-VOL."""
         try:
-            data = self._direct.read_now(start, length) if self._direct is not None else None
+            data = self._replica.volume.read_now(start, length)
             if data is None:
                 data = await self._replica.volume.read(start, length)
         except MediumFailure as error:

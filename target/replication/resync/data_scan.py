@@ -8,7 +8,7 @@ LVM, md and ZFS are at the ends. Samples can find data, but never prove a volume
 from collections.abc import Callable, Iterable, Iterator
 from enum import Enum
 
-from storage_model.volume import Volume
+from target.volume import Volume
 
 CHUNK_BYTES = 1 << 20
 END_BYTES = 8 << 20

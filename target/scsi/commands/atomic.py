@@ -1,7 +1,7 @@
 """WRITE ATOMIC(16) (SBC-4 5.48, 4.29) and ORWRITE(16) (SBC-3 5.6). [C]
 
 Both commands lock their blocks exclusively. WRITE ATOMIC also excludes reads (SBC-4 4.29.3.2), and writes all of its
-data or none, even after a crash. That guarantee requires an ``AtomicVolume``. A pair sends the write in one frame.
+data or none, even after a crash. That guarantee needs the volume's support. A pair sends the write in one frame.
 """
 
 from asyncio import Event
@@ -11,7 +11,6 @@ from functools import partial
 from storage_model.errors import CheckCondition
 from storage_model.standards.scsi_cdb import FUA, OperationCode
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
-from storage_model.volume import AtomicVolume
 from target.scsi.commands.block import (
     CHUNK_BYTES,
     check_range,
@@ -48,7 +47,6 @@ async def write_atomic(context: CommandContext) -> TaskOutcome:
     cdb = context.cdb
     check_supported(context.row, lu)
     volume = lu.volume
-    assert isinstance(volume, AtomicVolume)  # check_supported() has checked this
 
     lba = int.from_bytes(cdb[2:10], "big")
     count = cdb[12] << 8 | cdb[13]

@@ -6,7 +6,7 @@ from storage_model.standards import scsi_pages as pages
 from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_copy import third_party_copy_page
 from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, encode_sense, to_sense_data
-from storage_model.volume import EncryptingVolume, InTransition
+from storage_model.volume import InTransition
 from target.scsi.commands.supported import list_commands
 from target.scsi.unit.command_context import CommandContext, invalid_field
 from target.scsi.unit.features import ListedCommand
@@ -121,7 +121,7 @@ def _vpd_body(context: CommandContext, page_code: int) -> bytes | None:
         case pages.VpdPage.BLOCK_LIMITS:
             return lu.limits.encode()
         case pages.VpdPage.BLOCK_DEVICE_CHARACTERISTICS:
-            keyed = isinstance(lu.volume, EncryptingVolume)
+            keyed = lu.volume.can_replace_key
             return pages.block_device_characteristics(block_erase=lu.is_thin, cryptographic_erase=keyed)
         case pages.VpdPage.LOGICAL_BLOCK_PROVISIONING:
             return pages.THIN_PROVISIONING_BODY if lu.is_thin else pages.FULL_PROVISIONING_BODY

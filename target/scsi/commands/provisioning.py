@@ -15,13 +15,12 @@ from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from itertools import islice
 from struct import Struct
-from typing import cast
 
 from storage_model.errors import CheckCondition
 from storage_model.standards import scsi_pages as pages
 from storage_model.standards.scsi_cdb import ANCHOR, NDOB, UNMAP_ANCHOR, UNMAP_BIT, OperationCode, decode_block_cdb
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
-from storage_model.volume import UNMAP_PIECE_BYTES, Pieces, SlowUnmapVolume, Volume, ZeroingVolume
+from storage_model.volume import UNMAP_PIECE_BYTES, Pieces
 from target.runtime.inflight_limit import InflightLimit
 from target.scsi.commands.block import (
     CHUNK_BYTES,
@@ -40,10 +39,6 @@ _UNMAP_DESCRIPTOR = Struct(">QI4x")  # SBC-3 5.28.2: LBA, number of blocks
 _MAXIMUM_STATUS_DESCRIPTORS = 1024
 _MAX_SEARCHED_PIECES = 64
 """The number of pieces in one search for holes. Writes to them wait for it."""
-
-
-def _is_slow(volume: Volume, *, is_first_piece: bool) -> bool:
-    return isinstance(volume, SlowUnmapVolume) and volume.is_unmap_slow(is_first_piece=is_first_piece)
 
 
 @asynccontextmanager
@@ -82,7 +77,7 @@ def _split(start: int, end: int) -> Iterator[tuple[int, int]]:
 
 
 async def _zero_blocks(lu: LogicalUnit, task: ScsiTask, lba: int, count: int, *, is_unmap: bool) -> None:
-    """Unmap a range, or write zeros to it on a ``ZeroingVolume``."""
+    """Unmap a range, or write zeros to it."""
     start = lba * lu.block_length
     end = start + count * lu.block_length
 
@@ -96,7 +91,7 @@ async def _zero_blocks(lu: LogicalUnit, task: ScsiTask, lba: int, count: int, *,
 
 async def _write_zeros(lu: LogicalUnit, task: ScsiTask, start: int, end: int) -> None:
     """Write zeros to a byte range in pieces, because a store may have to write each of them."""
-    write_zeros = cast(ZeroingVolume, lu.volume).write_zeros
+    write_zeros = lu.volume.write_zeros
     for low, high in _split(start, end):
         if task.is_aborted:
             return
@@ -115,7 +110,7 @@ async def _unmap_range(lu: LogicalUnit, task: ScsiTask, start: int, end: int) ->
             continue
         if task.is_aborted:
             return
-        if not _is_slow(volume, is_first_piece=is_first_piece):
+        if not volume.is_unmap_slow(is_first_piece=is_first_piece):
             await _zero_piece(lu, task, low, end, volume.unmap)
             return
 
@@ -141,7 +136,7 @@ class _HoleSearch:
 
     async def try_skip(self, low: int, high: int) -> bool:
         """Return True if the next piece, from byte ``low`` to ``high``, needs no unmap."""
-        if self._is_worthwhile and low >= self._searched_to and _is_slow(self._lu.volume, is_first_piece=False):
+        if self._is_worthwhile and low >= self._searched_to and self._lu.volume.is_unmap_slow():
             pieces = list(islice(_split(low, self._end), _MAX_SEARCHED_PIECES))
             self._searched_to = pieces[-1][1]
             self._holes = await self._query(pieces)
@@ -154,7 +149,7 @@ class _HoleSearch:
         end = pieces[-1][1] // lu.block_length
         if self._task.is_aborted or lu.range_lock.has_exclusive(first, end):
             return ()
-        return await cast(SlowUnmapVolume, lu.volume).skip_holes(pieces)
+        return await lu.volume.skip_holes(pieces)
 
 
 async def _zero_piece(
@@ -267,8 +262,7 @@ async def write_same(context: CommandContext) -> TaskOutcome:
         raise invalid_field(1)
     pattern = bytes(lu.block_length) if no_data else bytes(task.data_out)
 
-    is_plain_zeros = not flags & ANCHOR and not any(pattern)
-    if is_plain_zeros and (flags & UNMAP_BIT or isinstance(lu.volume, ZeroingVolume)):
+    if not flags & ANCHOR and not any(pattern):
         await _zero_blocks(lu, task, lba, count, is_unmap=flags & UNMAP_BIT != 0)
     else:
         await _fill(lu, task, lba, count, pattern)
@@ -282,7 +276,7 @@ async def _fill(lu: LogicalUnit, task: ScsiTask, lba: int, count: int, pattern: 
         if task.is_aborted:
             return
         blocks = min(step, lba + count - first)
-        is_slow = _is_slow(lu.volume, is_first_piece=True)
+        is_slow = lu.volume.is_unmap_slow(is_first_piece=True)
         async with _admitted(lu, task, lu.slow_pieces, blocks * lu.block_length) if is_slow else nullcontext():
             await write_blocks(lu, task, first, chunk[: blocks * lu.block_length], fua=False)
 

@@ -8,7 +8,6 @@ from storage_model.errors import CheckCondition
 from storage_model.standards.scsi_cdb import UNMAP_BIT, OperationCode
 from storage_model.standards.scsi_sanitize import Sanitize
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
-from storage_model.volume import AtomicVolume, EncryptingVolume
 from target.scsi.unit.command_context import unsupported_command
 from target.scsi.unit.command_row import CommandRow
 from target.scsi.unit.features import ListedCommand
@@ -29,7 +28,7 @@ def is_supported(row: CommandRow, lu: LogicalUnit) -> bool:
     """Return True if the LU supports the command.
 
     UNMAP and BLOCK ERASE require a thin LU (SBC-3 4.7.2), and CRYPTOGRAPHIC ERASE an encrypted volume. WRITE ATOMIC
-    requires an ``AtomicVolume``. An exported snapshot cannot be sanitized, because that would erase only its overlay.
+    needs the volume's support. An exported snapshot cannot be sanitized, because that would erase only its overlay.
     """
     if lu.is_snapshot and row.operation_code == OperationCode.SANITIZE:
         return False
@@ -37,9 +36,9 @@ def is_supported(row: CommandRow, lu: LogicalUnit) -> bool:
     if block_erase or row.operation_code == OperationCode.UNMAP:
         return lu.is_thin
     if (row.operation_code, row.service_action) == (OperationCode.SANITIZE, Sanitize.CRYPTOGRAPHIC_ERASE):
-        return isinstance(lu.volume, EncryptingVolume)
+        return lu.volume.can_replace_key
     if row.operation_code == OperationCode.WRITE_ATOMIC_16:
-        return isinstance(lu.volume, AtomicVolume)
+        return lu.volume.has_atomic_writes
     return True
 
 

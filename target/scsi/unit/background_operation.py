@@ -12,9 +12,10 @@ from typing import Protocol, TypeAlias
 from storage_model.errors import CheckCondition
 from storage_model.standards.scsi_cdb import MaintenanceIn, OperationCode
 from storage_model.standards.scsi_sense import SenseKey
-from storage_model.volume import AtomicVolume, EncryptingVolume, InStandby, InTransition, Volume, VolumeError
+from storage_model.volume import InStandby, InTransition, VolumeError
 from target.scsi.unit.command_row import CommandRow
 from target.scsi.unit.sanitize_state import EraseMethod, MediumOperation
+from target.volume import Volume
 
 log = logging.getLogger("pairvol.scsi")
 
@@ -219,8 +220,8 @@ class BackgroundOperation:
         operation = self.operation
         if operation.is_sanitize and lu.erase_snapshots is not None:
             await lu.erase_snapshots()  # first, or the passes would copy the data to them
-        if operation.is_sanitize and isinstance(lu.volume, AtomicVolume):
-            await lu.volume.erase_atomic_journal()  # it has a copy of written data
+        if operation.is_sanitize:
+            await lu.volume.erase_atomic_journal()  # it may have a copy of written data
 
         checkpoint_bytes = logged_bytes = self._done_bytes
         while self._done_bytes < operation.total_bytes:
@@ -248,7 +249,6 @@ class BackgroundOperation:
         remaining = operation.size_bytes - position
 
         if operation.method is EraseMethod.CRYPTOGRAPHIC_ERASE:
-            assert isinstance(lu.volume, EncryptingVolume)  # is_supported() has checked this
             await lu.volume.replace_key()
             return remaining
 

@@ -111,6 +111,6 @@ TaskResult: TypeAlias = TaskOutcome | Completion[TaskOutcome] | Coroutine[Any, A
 
 
 class StartWrites(Protocol):
-    """``BatchVolume.submit_writes``, bound to its writes."""
+    """``Volume.submit_writes``, bound to its writes."""
 
     def __call__(self, done: Callable[[Exception | None], None], /, *, fua: bool) -> bool: ...

@@ -4,10 +4,11 @@ import asyncio
 
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_sanitize import Overwrite
-from storage_model.volume import MediumFailure, Volume
+from storage_model.volume import MediumFailure
 from target.scsi.unit.sanitize_state import MediumOperation
 from target.scsi.unit.task import TaskOutcome
 from target.testing.harness.waiting import wait_until
+from target.volume import Volume
 from tests.conformance.scsi.bench import BLOCK, NEXUS_A, Bench, make_bench
 from tests.support.fake_disk import FakeDisk
 

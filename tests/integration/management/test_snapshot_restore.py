@@ -20,7 +20,7 @@ from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.snapshot import RestoreSize, SnapshotRecord, SnapshotState
-from storage_model.volume import Buffer, MediumFailure, SpaceExhausted, Volume
+from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
 from target.api.commands.volumes import VOLUME_ADD, VolumeAddRequest
 from target.api.health_report import Level
 from target.api.plan import LossKind
@@ -40,6 +40,7 @@ from target.snapshots.rollback import SnapshotRollback
 from target.testing.harness.waiting import wait_until
 from target.testing.site import Site
 from target.testing.sites import ActiveActivePair, ArrayPair
+from target.volume import Volume
 from target.volumes.store_access import StoreUnresponsive
 from tests.support.health import mask_advice_id
 from tests.support.snapshot_array import FILE, NEW, OLD, OTHER, make_config, running, snapshot_and_overwrite

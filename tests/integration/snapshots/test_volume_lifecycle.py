@@ -20,7 +20,6 @@ from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
 from target.array.array import Array
-from target.array.backends import is_stalled
 from target.array.snapshot_operations import create_snapshot
 from target.cli.check import check_start
 from target.health.monitor import HealthMonitor
@@ -381,7 +380,7 @@ async def test_write_that_hangs_in_a_side_file_counts_as_a_stall_of_the_volume(
         write = asyncio.create_task(volume.write(0, data))
         try:
             await wait_until(lambda: array.volumes["v"].is_stalled, what="the stall")
-            assert not is_stalled(array.volumes["v"].store)
+            assert not array.volumes["v"].store.is_stalled
         finally:
             resumed.set()
         await write

@@ -47,6 +47,9 @@ class _Latency(Power):
 class Disk(FakeDisk):
     """A fake disk with every write path, which can lose its cache. It calls ``on_changed`` after each change."""
 
+    has_batch_io = True
+    has_lost_writes = False
+
     def __init__(self, size_bytes: int, power: Power, on_changed: Callable[[], None] = lambda: None) -> None:
         super().__init__(size_bytes, BLOCK_BYTES, delay=power.step)
         self.enable_fast_path()
@@ -72,11 +75,6 @@ class Disk(FakeDisk):
     def submit_writes(self, writes: Writes, done: Callable[[Exception | None], None], *, fua: bool = False) -> bool:
         batch = gather_all(self.write(offset, data, fua=fua) for offset, data in writes)
         return bool(asyncio.create_task(eager.report(batch, done)))
-
-    def submit_reads(self, *_: object) -> bool:
-        return False
-
-    submit_flush = submit_reads
 
 
 class Server(ABC):

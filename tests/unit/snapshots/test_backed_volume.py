@@ -11,7 +11,7 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
-from storage_model.volume import DirectVolume, MediumFailure, SpaceExhausted
+from storage_model.volume import MediumFailure, SpaceExhausted
 from target.snapshots.backed_volume import BackedVolume
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.copy_on_write import measure_map
@@ -94,7 +94,7 @@ async def change(volume: BackedVolume, model: bytearray, span: range, choices: r
     data = choices.randbytes(length) if choices.random() < 0.7 else bytes(length)
     if not any(data):
         await volume.unmap(offset, length)
-    elif not (isinstance(volume, DirectVolume) and volume.write_now([(offset, data)])):
+    elif not volume.write_now([(offset, data)]):
         await volume.write(offset, data)
     model[offset : offset + length] = data
 
@@ -151,7 +151,7 @@ async def test_power_loss_keeps_flushed_writes_and_the_rest_of_the_point(seed: i
 
 async def test_only_regions_of_the_store_use_the_fast_path() -> None:
     volume = await Bench().create()
-    assert isinstance(volume, DirectVolume)
+    assert volume.has_fast_path
     await volume.write(0, bytes(512))
     for offset, is_fast in ((512, True), (REGION_BYTES - 512, False), (POINT_BYTES, True), (POINT_BYTES - 512, False)):
         assert (volume.read_now(offset, 1024) is not None) is is_fast
@@ -161,7 +161,7 @@ async def test_only_regions_of_the_store_use_the_fast_path() -> None:
 @pytest.mark.parametrize("is_slow", [False, True])
 async def test_unmap_is_slow_if_that_of_the_store_is(is_slow) -> None:
     bench = Bench()
-    bench.store.is_unmap_proportional = is_slow
+    bench.store.is_unmap_slow = lambda is_first_piece: is_slow
     backed = await bench.create()
     volume = SnapshotVolume(backed, SnapshotChain("v", backed, bench.space))
     assert volume.is_unmap_slow(is_first_piece=False) is is_slow

@@ -136,8 +136,9 @@ async def test_snapshot_fails_if_its_volume_is_replaced_meanwhile(bench: Bench) 
     assert bench.states == ["invalid", "invalid"]
 
 
-async def test_unmap_overwrites_lost_writes_in_a_hole(bench: Bench) -> None:
-    vars(bench.disk).update(has_lost_writes=True, clear_lost_writes=lambda: True, unmap=(unmap := AsyncMock()))
+async def test_unmap_overwrites_lost_writes_in_a_hole(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(type(bench.disk), "has_lost_writes", True)
+    vars(bench.disk).update(clear_lost_writes=lambda: True, unmap=(unmap := AsyncMock()))
     await bench.start()
     await bench.volume.unmap(0, bench.disk.size_bytes)
     unmap.assert_awaited_once_with(0, bench.disk.size_bytes)

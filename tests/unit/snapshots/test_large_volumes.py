@@ -100,7 +100,7 @@ async def test_long_operations_on_cached_data_let_the_event_loop_run() -> None:
     assert await read_all() == {bytes(512)}
 
 
-async def test_restore_of_a_grown_volume_writes_only_where_the_added_part_has_data() -> None:
+async def test_restore_of_a_grown_volume_writes_only_where_the_added_part_has_data(monkeypatch) -> None:
     snapshots = ArraySnapshots(FakeCatalog(Power(0)), lambda: 0.0, lambda _: asyncio.sleep(0))
     disk = MemoryVolume(1 << 20)
     volume = await snapshots.attach("v", disk, MemorySideFiles())
@@ -119,6 +119,7 @@ async def test_restore_of_a_grown_volume_writes_only_where_the_added_part_has_da
 
     # A lost write may be in any hole.
     await snapshots.delete(grown)
-    vars(disk).update(has_lost_writes=True, clear_lost_writes=lambda: True, unmap=(unmap := AsyncMock()))
+    monkeypatch.setattr(MemoryVolume, "has_lost_writes", True)
+    vars(disk).update(clear_lost_writes=lambda: True, unmap=(unmap := AsyncMock()))
     await volume.chain.restore(small, lambda _: None)
     assert sum(call.args[1] for call in unmap.await_args_list) == sum(steps)

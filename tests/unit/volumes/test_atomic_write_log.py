@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from storage_model.errors import UserError
-from storage_model.volume import AtomicVolume, MediumFailure, SpaceExhausted
+from storage_model.volume import MediumFailure, SpaceExhausted
 from target.testing.harness.processes import ROOT
 from target.volumes.atomic_write_log import MirroredWriteLog, log_path
 from target.volumes.file_volume import FileVolume
@@ -56,7 +56,7 @@ class Disk:
 
 def open_volume(path, **options):
     volume = FileVolume.open(path, **options)
-    assert isinstance(volume, AtomicVolume)
+    assert volume.has_atomic_writes
     return volume
 
 
@@ -255,7 +255,7 @@ async def test_atomic_write_to_a_closed_volume_fails(path):
 
 async def test_memory_volume_supports_atomic_writes():
     volume = MemoryVolume(SIZE)
-    assert isinstance(volume, AtomicVolume)
+    assert volume.has_atomic_writes
     await volume.write_atomic(512, b"m" * 1024)
     assert await volume.read(0, 2048) == bytes(512) + b"m" * 1024 + bytes(512)
 

@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 
 from storage_model.errors import UserError
-from storage_model.volume import AtomicVolume, DirectVolume, Extent
-from target.array.backends import has_atomic_writes
+from storage_model.volume import Extent
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.memory_store import MemorySideFiles
 from target.snapshots.snapshot_volume import SnapshotVolume
@@ -104,8 +103,8 @@ async def test_device_does_not_support_atomic_writes(attach_loop: AttachLoop) ->
     """The log would be next to the device in /dev, which does not survive a power failure."""
     stored = FileVolume.open(attach_loop())
     chain = SnapshotChain("device", stored, MemorySideFiles())
-    volume = SnapshotVolume(stored, chain, has_atomic_writes=has_atomic_writes(stored))
-    assert isinstance(volume, DirectVolume) and not isinstance(volume, AtomicVolume)
+    volume = SnapshotVolume(stored, chain)
+    assert volume.has_fast_path and not volume.has_atomic_writes
     await volume.write(0, b"x" * 512)
     assert await volume.read(0, 512) == b"x" * 512 and volume.size_bytes == SIZE
     await volume.close()

@@ -61,6 +61,8 @@ def test_a_missing_binding_names_its_package() -> None:
 class Gate(NetworkVolume):
     """A network volume whose ``requests`` queue holds the completion callback of each request sent to the server."""
 
+    read = write = unmap = flush = close = None
+
     def __init__(self, *, at_once: bool) -> None:
         super().__init__("disk", "", 4096, 512)
         self.requests: asyncio.Queue[DoneCallback] = asyncio.Queue()

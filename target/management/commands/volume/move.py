@@ -25,7 +25,6 @@ from target.api.commands.pair import UsageRequest
 from target.api.commands.stores import VOLUME_MOVE, VolumeMoveRequest, VolumeMoveResult
 from target.api.local_fields import LocalOnly
 from target.api.plan import Loss, LossKind, Plan, SpaceNeed
-from target.array.backends import is_stalled
 from target.array.restore_sources import find_unfinished
 from target.configuration.config import ArrayConfig
 from target.configuration.pairs import PairConfig
@@ -278,7 +277,7 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
     is_moved = site_volume.record is not None and site_volume.record.is_moved
     is_generated = is_moved and old is not None and _is_generated(old, volume.name, default_store)
     is_done = control is not None and is_intact and await _is_replaced(control.replica, old, store, is_generated)
-    if control is not None and not is_done and (is_intact or is_stalled(array.volumes[volume.name].store)):
+    if control is not None and not is_done and (is_intact or array.volumes[volume.name].store.is_stalled):
         volume.check_is_managed(_HAND_WRITTEN_FIX)
     if is_done and control is not None and old is not None and not control.replica.is_quarantined:
         if order.store is None and control.replica.state is not PairState.COPY:

@@ -13,7 +13,7 @@ from storage_model.errors import UserError
 from storage_model.process.atomic_files import sync_parent_directory
 from storage_model.volume import VolumeError
 from target.array.array import Array
-from target.array.backends import BackingStore, is_stalled
+from target.array.backends import BackingStore
 from target.configuration.config import ArrayConfig
 from target.configuration.site_record import DefaultStore, Store
 from target.configuration.volume_files import check_not_reserved
@@ -48,8 +48,8 @@ StoreGuard: TypeAlias = Callable[[PairControl], AbstractAsyncContextManager[None
 
 async def is_store_intact(store: BackingStore) -> bool:
     """Return True if ``store`` responds, and is still the one at its path."""
-    if is_stalled(store) or not isinstance(store, FileVolume):
-        return not is_stalled(store)
+    if store.is_stalled or not isinstance(store, FileVolume):
+        return not store.is_stalled
     if store.handle.death:
         return False
 

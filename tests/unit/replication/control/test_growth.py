@@ -9,10 +9,11 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.link_frames import FrameType, WriteFlag
 from storage_model.standards.scsi_sense import AscAscq
-from storage_model.volume import Extent, Volume
+from storage_model.volume import Extent
 from target.replication.control import growth
 from target.replication.replica import divergence, failover_state
 from target.testing.harness.waiting import wait_until
+from target.volume import Volume
 from tests.support.two_sites.array import BLOCK, REGIONS, Site, block
 from tests.support.two_sites.hosts import read, reserve, write
 from tests.support.two_sites.link import answers_proposal, is_type

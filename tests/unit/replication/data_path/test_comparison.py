@@ -26,7 +26,7 @@ NEW = b"n" * BLOCK_BYTES
 
 
 class PhantomDisk(FakeDisk):
-    """A ``ScannableVolume`` with ``phantoms``: blocks that reads return and flushes skip, after a failed writeback."""
+    """A disk with ``phantoms``: blocks that reads return and flushes skip, after a failed writeback."""
 
     def __init__(self) -> None:
         super().__init__(SIZE)

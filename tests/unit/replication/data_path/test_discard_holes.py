@@ -10,6 +10,7 @@ from initiator_shim.named_commands import build_command
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol import forward_frames
+from storage_model.protocol.link_frames import Frame
 from storage_model.standards.scsi_pages import unmap_parameter_list
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
@@ -113,7 +114,8 @@ async def test_peer_with_a_snapshot_that_its_holes_did_not_report_still_gets_sho
     await take_snapshot(pair.b)
     volume = pair.b.replica.volume
     with (
-        patch.object(holes, "unmaps_slowly", return_value=False),  # as if it were taken after that reply
+        # as if the snapshot were taken after that reply
+        patch.object(holes, "Frame", lambda kind, **fields: Frame(kind, **fields | {"offset_bytes": 0})),
         patch.object(volume, "unmap", wraps=volume.unmap) as unmap,
     ):
         await discard(pair.a)

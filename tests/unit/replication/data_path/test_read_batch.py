@@ -17,11 +17,12 @@ from tests.support.two_sites.pairs import ActiveActive
 
 
 class ColdDisk(FakeDisk):
-    """A ``BatchVolume`` whose odd blocks are not cached. The test completes their reads."""
+    """A disk whose odd blocks are not cached. The test completes their reads."""
 
     def __init__(self, size_bytes: int) -> None:
         super().__init__(size_bytes)
         self.enable_fast_path()
+        self.has_batch_io = True
         self.pending: list[tuple[Sequence[tuple[int, int]], Callable[[Any], None]]] = []
         self.during_miss: Callable[[], object] = lambda: None
         """The work that another thread does while a read of an odd block is blocked."""
@@ -35,12 +36,6 @@ class ColdDisk(FakeDisk):
     def submit_reads(self, extents: Sequence[tuple[int, int]], done: Callable[[Any], None]) -> bool:
         self.pending.append((extents, done))
         return True
-
-    def submit_writes(self, writes: object, done: object, *, fua: bool = False) -> bool:
-        return False
-
-    def submit_flush(self, done: object) -> bool:
-        return False
 
 
 @pytest.fixture

@@ -27,11 +27,12 @@ COMMANDS = pytest.mark.parametrize("cdb", [READ, READ_WITH_FUA, GET_LBA_STATUS],
 
 
 class SlowDisk(FakeDisk):
-    """A ``BatchVolume`` without a cache. A read at ``LBA`` waits for ``is_ready``, and only then gets its data."""
+    """A disk without a cache. A read at ``LBA`` waits for ``is_ready``, and only then gets its data."""
 
     def __init__(self, size_bytes: int) -> None:
         super().__init__(size_bytes)
         self.enable_fast_path()
+        self.has_batch_io = True
         self.is_ready = asyncio.Event()
         self.has_waiter = asyncio.Event()
 
@@ -55,12 +56,6 @@ class SlowDisk(FakeDisk):
         reading = asyncio.gather(*(self.read(*extent) for extent in extents))
         reading.add_done_callback(lambda _: done(reading.result()))
         return True
-
-    def submit_writes(self, writes: object, done: object, *, fua: bool = False) -> bool:
-        return False
-
-    def submit_flush(self, done: object) -> bool:
-        return False
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.link_frames import FrameType
-from storage_model.volume import DirectVolume, MediumFailure, VolumeError
+from storage_model.volume import MediumFailure, VolumeError
 from target.replication.failover import monitor
 from target.replication.replica import failover_state, local_disk
 from target.replication.replica.save_state import MAX_SAVES_UNDER_LOAD
@@ -146,7 +146,7 @@ async def test_write_is_not_applied_while_the_flag_cannot_be_cleared(pair: Activ
 
 
 async def test_fast_paths_write_nothing_while_the_flag_is_set(pair: ActiveActive) -> None:
-    pair.b.control.pair.s_vol._direct = Mock(DirectVolume)
+    pair.b.replica.volume.write_now = Mock(return_value=True)
     assert await write(pair.a, 0, "sets the dirty bit")
     await pair.a.volume.flush()
     frame = pair.a.replica.make_frame(FrameType.WRITE, 0, BLOCK, payload=block("fast"))

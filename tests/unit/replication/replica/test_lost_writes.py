@@ -22,7 +22,7 @@ from tests.support.two_sites.pairs import Group, Pair, refusal
 
 
 class LosingDisk(FakeDisk):
-    """A ``CachedVolume`` whose flush, while ``bad`` is set, fails and loses all writes since the previous flush.
+    """A disk whose flush, while ``bad`` is set, fails and loses all writes since the previous flush.
 
     ``error_pending`` simulates a past writeback error that only the next flush reports.
     """
