@@ -22,6 +22,7 @@ from tests.support.disk_user import GOOD, DiskUser
 from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.management import manage
 from tests.support.snapshot_array import running
+from tests.support.volume_stacks import check_stack, each_stack
 
 X = b"x" * 4096
 Y = b"y" * 4096
@@ -67,6 +68,16 @@ async def server(tmp_path_factory: pytest.TempPathFactory, require_tool: Callabl
     server = Server(tmp_path_factory.mktemp("nbd"))
     yield server
     await server.kill()
+
+
+@each_stack
+async def test_all_methods_agree_on_an_export(server, layers):
+    await server.start("nbdkit", "file", server.file)
+    volume = await server.volume()
+    try:
+        await check_stack(volume, layers)
+    finally:
+        await volume.close()
 
 
 async def test_qcow2_volume_survives_a_restart_of_qemu_nbd(
