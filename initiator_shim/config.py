@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 
 from initiator_shim.initiator.chap import ChapCredentials
 from storage_model.errors import UserError
-from storage_model.options.address import ISCSI_PORT, Address, is_wildcard_address, split_address
+from storage_model.options.address import ISCSI_PORT, Address, is_wildcard_address, parse_address
 from storage_model.options.broker import Broker
 from storage_model.options.secret import Secret
 from storage_model.options.token import ShimToken
@@ -80,14 +80,6 @@ class UnitUrl:
     address: Address
     target_name: str | None
     lun: int | None
-
-
-def parse_address(text: str, flag: str, default_port: int | None = None) -> Address:
-    """Parse ``HOST:PORT``, with an IPv6 host in brackets. Raises UserError, whose message names the option ``flag``."""
-    try:
-        return split_address(text, default_port, brackets=True)
-    except ValueError as error:
-        raise UserError(f"{flag} {text}: {error}", fix="give HOST:PORT, such as 192.0.2.1:3260") from None
 
 
 def parse_unit_url(text: str, flag: str) -> UnitUrl:

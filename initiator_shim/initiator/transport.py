@@ -105,7 +105,7 @@ class IscsiSession:
     async def _log_in(self, host: str, port: int, deadline: float) -> None:
         """Connect to a TCP portal or a Unix socket, and wait for the login. Any failure closes the session."""
         is_unix_socket = host.startswith("/")
-        address = host if is_unix_socket else f"{host}:{port}"
+        address = host if is_unix_socket else str(Address(host, port))
 
         try:
             async with asyncio.timeout_at(deadline):
@@ -321,10 +321,10 @@ async def _discover_single_target(
 ) -> str:
     targets = await discover(host, port, initiator_name, timeout, chap)
     if not targets:
-        raise UserError(f"{host}:{port}: discovery returned no targets: {access_rule_hint(initiator_name)}")
+        raise UserError(f"{Address(host, port)}: discovery returned no targets: {access_rule_hint(initiator_name)}")
     if len(targets) > 1:
         names = ", ".join(name for name, _ in targets)
-        raise UserError(f"{host}:{port} has {len(targets)} targets ({names})", fix="specify one in the URL")
+        raise UserError(f"{Address(host, port)} has {len(targets)} targets ({names})", fix="specify one in the URL")
     return targets[0][0]
 
 

@@ -7,9 +7,11 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import NamedTuple
 
 from storage_model.errors import UserError
+from storage_model.quoting import quote
 
 ISCSI_PORT = 3260
 """The default TCP port of an iSCSI target (RFC 7143 §13.8)."""
+_ADDRESS = re.compile(r"(\[(?P<bracketed>[^\]]*)\]|(?P<plain>[^:]*))(:(?P<port>[^:]*))?")
 
 
 class Address(NamedTuple):
@@ -28,29 +30,51 @@ def format_address(address: tuple[str, int]) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def split_address(text: str, default_port: int | None = None, *, brackets: bool = False) -> Address:
+def parse_address(text: str, where: str, default_port: int | None = None) -> Address:
+    """Parse a user's address, like :func:`split_address`. Raises UserError, which names the option or key ``where``."""
+    try:
+        return split_address(text, default_port)
+    except ValueError as error:
+        form = "HOST:PORT" if default_port is None else "HOST or HOST:PORT"
+        port = default_port or ISCSI_PORT
+        raise UserError(
+            f"{where}: {quote(text)} is not an address: {error}",
+            fix=f"give {form}, such as 192.0.2.1:{port} or [2001:db8::1]:{port}",
+        ) from None
+
+
+def split_address(text: str, default_port: int | None = None) -> Address:
     """Parse ``host:port``, or a bare host if ``default_port`` is given. Raises ValueError with the reason.
 
-    If ``brackets`` is true, an IPv6 address must be in brackets.
+    An IPv6 address must be in brackets, because the end of ``2001:db8::1:3260`` could also be a part of it.
     """
-    if mistake := find_address_mistake(text):
+    if mistake := _find_address_mistake(text):
         raise ValueError(mistake)
 
-    host, colon, port = text.rpartition(":")
-    if not colon or text.endswith("]"):  # there is no port
-        host = text
-        port = "" if default_port is None else str(default_port)
+    match = _ADDRESS.fullmatch(text)
+    if match is None and "[" not in text:
+        raise ValueError("an IPv6 address must be in brackets")
+    if match is None or not is_host(host := match["bracketed"] or match["plain"] or ""):
+        raise ValueError("the host must be a name or an IP address")
 
-    bare = host.removeprefix("[").removesuffix("]")
-    lacks_brackets = brackets and ":" in bare and not host.startswith("[")
-    if not is_host(bare) or lacks_brackets:
-        raise ValueError("not HOST:PORT; write an IPv6 address in brackets, as in [::1]:3260")
-    if not re.fullmatch("[0-9]{1,5}", port) or int(port) > 65535:
+    if match["port"] is None:
+        if default_port is None:
+            raise ValueError("the port is missing")
+        return Address(host, default_port)
+    if not re.fullmatch("[0-9]{1,5}", match["port"]) or int(match["port"]) > 65535:
         raise ValueError("the port must be a number from 0 to 65535")
-    return Address(bare, int(port))
+    return Address(host, int(match["port"]))
 
 
-def find_address_mistake(text: str) -> str:
+def parse_host_header(header: str) -> str:
+    """Return the host in an HTTP ``Host`` header, or the whole header if it is not an address."""
+    try:
+        return split_address(header, default_port=80).host
+    except ValueError:
+        return header
+
+
+def _find_address_mistake(text: str) -> str:
     """Return why ``host`` or ``host:port`` is not worth a lookup, or "" if it may be valid."""
     if scheme := re.match("[A-Za-z]+://", text):
         return f"an address is not a URL, so omit {scheme[0]}"
@@ -64,7 +88,7 @@ def find_address_mistake(text: str) -> str:
 def parse_host(text: str, option: str, port_option: str) -> str:
     """Return the host of an ``option`` that takes no port, without brackets. Raises UserError."""
     host = text.removeprefix("[").removesuffix("]")
-    mistake = find_address_mistake(text)
+    mistake = _find_address_mistake(text)
     if not mistake and (host.count(":") == 1 or "]:" in host):
         mistake = f"a port is set with {port_option}"
     if mistake or not is_host(host):
@@ -74,9 +98,13 @@ def parse_host(text: str, option: str, port_option: str) -> str:
 
 
 def is_host(text: str) -> bool:
-    """Return whether ``text`` is valid input for the resolver: labels of 1 to 63 characters (RFC 1034 §3.1)."""
+    """Return whether ``text`` is an IPv6 address, or has labels of 1 to 63 characters (RFC 1034 §3.1)."""
+    if not text.isprintable() or set("[], ") & set(text):
+        return False
+    if ":" in text:
+        return peer_address(text) is not None
     try:
-        return bool(text.encode("idna")) and not set("\0, ") & set(text)
+        return bool(text.encode("idna"))
     except UnicodeError:
         return False
 

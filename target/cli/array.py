@@ -12,7 +12,7 @@ from functools import partial
 from typing import NamedTuple
 
 from storage_model.errors import UserError
-from storage_model.options.address import Address, is_loopback
+from storage_model.options.address import Address, is_loopback, parse_address
 from storage_model.options.secret import Secret, SecretSource, is_env_var_name
 from storage_model.process.memory_pressure import become_io_flusher, lock_loaded_code
 from storage_model.process.secret_files import read_secret
@@ -25,7 +25,6 @@ from target.assembly.config_source import ConfigSource
 from target.assembly.running_array import RunningArray, running_array
 from target.command_line.command import print_error
 from target.configuration.config import ArrayConfig
-from target.configuration.schema import parse_address
 from target.emulator.control.testbed import Testbed
 from target.iscsi import trace_output
 from target.management.pair_control.exit_codes import OK, USER_ERROR

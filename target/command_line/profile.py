@@ -88,5 +88,5 @@ def _parse_array(path: Path, table: dict[str, Any]) -> Endpoint:
 def _parse_url(path: Path, url: str) -> Address:
     if url.startswith(API_SCHEME):
         with suppress(ValueError):
-            return split_address(url.removeprefix(API_SCHEME).removesuffix("/"), DEFAULT_API_PORT, brackets=True)
+            return split_address(url.removeprefix(API_SCHEME).removesuffix("/"), DEFAULT_API_PORT)
     raise UserError(f"profile {path}: url: expected {API_SCHEME}HOST[:PORT]", fix=_EXAMPLE_FIX)

@@ -121,7 +121,7 @@ async def open_session(array: str, flag: str, args: argparse.Namespace) -> Async
         if is_login and not is_url and isinstance(error, ConnectionFailed):  # the socket of a killed array
             raise explain_not_running(array) from None
 
-        address = f"{unit.address.host}:{unit.address.port}" if is_url else unit.address.host
+        address = str(unit.address) if is_url else unit.address.host
         # If no array was selected, the default portal was only a guess, so the error explains how to select one. But a
         # user who gives a CHAP account means that portal, and needs the reason for its refusal.
         is_unselected = flag == "--array" and find_selected_array(args) is None and not getattr(args, "chap_user", None)

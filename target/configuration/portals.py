@@ -7,9 +7,9 @@ from typing import Annotated
 from msgspec import Meta, field
 
 from storage_model.errors import UserError
-from storage_model.options.address import Address, format_address, is_wildcard_address
+from storage_model.options.address import Address, format_address, is_wildcard_address, parse_address
 from storage_model.standards.scsi_target_port_groups import SETTABLE_STATES, AccessState, parse_access_state
-from target.configuration.schema import ADDRESSES, Converted, Table, check_unique, parse_address
+from target.configuration.schema import ADDRESSES, Converted, Table, check_unique
 
 MAX_PORTAL_GROUPS = 64
 MAX_PORTALS = 64

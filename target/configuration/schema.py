@@ -25,7 +25,7 @@ from msgspec import NODEFAULT, Meta, ValidationError, convert, structs
 
 from storage_model.errors import UserError, suggest_name
 from storage_model.formats import FrozenStruct
-from storage_model.options.address import Address, find_address_mistake, split_address
+from storage_model.options.address import parse_address
 from storage_model.options.secret import SecretSource, is_env_var_name
 from storage_model.options.sizes import format_copy_rate, parse_copy_rate
 
@@ -335,17 +335,6 @@ def list_of(parse: Callable[[Any, str], Any], format_item: Callable[[Any], Any] 
     )
 
 
-def parse_address(text: object, where: str) -> Address:
-    """Parse ``host:port`` or ``[ipv6]:port``; port 0 is allowed. Raises UserError, prefixed with ``where``."""
-    try:
-        return split_address(str(text))
-    except ValueError:
-        raise UserError(
-            f"{where}: {str(text)!r} is not an address (host:port, such as 127.0.0.1:3260 or [::1]:3260)",
-            fix=find_address_mistake(str(text)),
-        ) from None
-
-
 def _check_variable_name(text: str, where: str) -> str:
     if not is_env_var_name(text):  # do not echo the value, which may be the secret itself
         raise UserError(f"{where} must be the name of an environment variable")
@@ -353,7 +342,7 @@ def _check_variable_name(text: str, where: str) -> str:
 
 
 ADDRESS = Converted(parse_address)
-ADDRESSES = list_of(parse_address)
+ADDRESSES = list_of(lambda item, where: parse_address(str(item), where))
 COPY_RATE = Converted(parse_copy_rate, format_copy_rate)
 OptionalPath = Annotated[str | None, RELATIVE_PATH]
 OptionalVariable = Annotated[str | None, Converted(_check_variable_name)]

@@ -4,6 +4,7 @@ import shutil
 import sys
 from pathlib import Path
 
+from storage_model.options.address import Address
 from storage_model.shell import format_command
 from target.demo.sites import DATA, QUORUM, DemoSite, Sites
 
@@ -26,8 +27,8 @@ def print_instructions(sites: Sites) -> None:
 
     transcript.print("", f"Or log in as one of the demo's hosts, through its shim. LUN {luns}.")
     for site in sites.both:
-        address, port = site.portal.address
-        url = f"iscsi://{site.account.user}%{site.account.secret}@{address}:{port}/{site.portal.target_name}"
+        address = Address(*site.portal.address)
+        url = f"iscsi://{site.account.user}%{site.account.secret}@{address}/{site.portal.target_name}"
         transcript.print_commands(format_command("iscsi-inq -i {} {}", site.initiator_name, f"{url}/{QUORUM.lun}"))
     transcript.print(
         "These are libiscsi's URLs, with CHAP_USER%CHAP_SECRET before the @. The initiator name must be the one shown.",

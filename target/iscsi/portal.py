@@ -8,9 +8,8 @@ from functools import partial
 from pathlib import Path
 from time import monotonic
 
-from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
-from storage_model.options.address import Address, split_address
+from storage_model.options.address import Address, parse_address
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
 from storage_model.process.input_throttle import InputThrottle
 from storage_model.process.listening_sockets import ListeningSocket, ListeningSockets, Purpose
@@ -166,11 +165,7 @@ class IscsiPortal:
 
     async def start(self, address: str, tag: int = 1) -> str:
         """Listen on ``address`` in portal group ``tag``; return the bound ``host:port``. Raises UserError."""
-        try:
-            host, port = split_address(address)
-        except ValueError:
-            raise UserError(f"portal {address}: invalid address", fix="use host:port") from None
-        listener = await self._listen(Address(host, port), tag)
+        listener = await self._listen(parse_address(address, "portal"), tag)
         return socket_address(listener.bound[0]) if listener.bound else address
 
     async def set_listeners(self, wanted: Sequence[tuple[Address, int]]) -> None:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Literal, Never, TypedDict, TypeVar, Unpack
 
 from storage_model.errors import UserError
-from storage_model.options.address import Address
+from storage_model.options.address import Address, parse_address
 from storage_model.options.token import JoinToken
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
@@ -29,7 +29,6 @@ from target.configuration.access import AccessConfig
 from target.configuration.config import ArrayConfig
 from target.configuration.options import override_addresses
 from target.configuration.portals import all_portal_groups
-from target.configuration.schema import parse_address
 from target.iscsi import trace_output
 from target.management.setup.commands import SiteOptions, init, join
 from target.replication.replica import quorum_state

@@ -10,12 +10,12 @@ from pathlib import Path
 
 from initiator_shim import tracing
 from initiator_shim.chap_arguments import add_chap_arguments, load_chap_credentials
-from initiator_shim.config import DEFAULT_DEADLINE_SECONDS, DEFAULT_LISTEN, ShimConfig, TraceLevel, parse_address
+from initiator_shim.config import DEFAULT_DEADLINE_SECONDS, DEFAULT_LISTEN, ShimConfig, TraceLevel
 from initiator_shim.resource_agent.ocf import find_metadata
 from initiator_shim.service import run, serve_shim
 from storage_model import checksum
 from storage_model.errors import UserError
-from storage_model.options.address import ISCSI_PORT, Address
+from storage_model.options.address import ISCSI_PORT, Address, parse_address
 from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag, broker_from_arguments
 from storage_model.options.secret import SecretSource
 from storage_model.options.token import ShimToken

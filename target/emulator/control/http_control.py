@@ -16,7 +16,7 @@ from io import BytesIO
 from aiohttp import web
 
 from storage_model.errors import UserError, fix_for_listening
-from storage_model.options.address import Address, format_address, is_loopback
+from storage_model.options.address import Address, format_address, is_loopback, parse_host_header
 from storage_model.options.secret import Secret, has_token
 from storage_model.options.sizes import parse_size
 from storage_model.process.input_throttle import lift_throttle
@@ -96,8 +96,8 @@ async def serving_http_control(
 
 def _check_client(request: web.Request, token: Secret | None) -> None:
     """Reject a browser, and a client without the token. If there is no token, reject DNS rebinding instead."""
-    host = request.host.rpartition(":")[0] if request.host[-1:].isdigit() and ":" in request.host else request.host
-    is_local_name = host == "localhost" or is_loopback(host.strip("[]"))
+    host = parse_host_header(request.host)
+    is_local_name = host == "localhost" or is_loopback(host)
     if "Origin" in request.headers or (token is None and not is_local_name):
         raise web.HTTPForbidden(text="requests from web pages and for other host names are not accepted\n")
     if token is not None and not has_token(request.headers.get("Authorization", ""), token):

@@ -10,7 +10,7 @@ from enum import IntEnum
 
 from storage_model import requests
 from storage_model.errors import UserError, did_you_mean
-from storage_model.options.address import format_address, split_address
+from storage_model.options.address import parse_address
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PAIR_CONTROL_IN, PAIR_CONTROL_OUT
 from storage_model.requests import RequestKind, RequestType, normalise_words, select_requests
 from storage_model.standards.iscsi_codes import LoginStatus, RejectReason
@@ -173,13 +173,10 @@ def _parse_reply(text: str) -> bytes:
 
 def parse_portal(text: str) -> str:
     """Validate the ``host:port`` to which logins are redirected. Raises UserError."""
-    try:
-        address = split_address(text)
-    except ValueError:
-        address = None
-    if address is None or not address.port:
-        raise UserError(f"redirect={text} is not the address of a portal", fix="use HOST:PORT, such as 127.0.0.1:3260")
-    return format_address(address)
+    address = parse_address(text, "redirect")
+    if not address.port:
+        raise UserError(f"redirect={text}: initiators cannot connect to port 0", fix="give the actual port")
+    return str(address)
 
 
 def _parse_match(fault: Fault, kind: str, options: Mapping[str, str], lun: int | None) -> Match:

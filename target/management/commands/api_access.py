@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from storage_model.errors import UserError
 from storage_model.formats import Request
-from storage_model.options.address import Address, is_wildcard_address, split_address
+from storage_model.options.address import Address, is_wildcard_address, parse_address, split_address
 from storage_model.options.token import API_TOKEN_PREFIX, redact_tokens
 from target.api.commands.api_access import (
     API_SET,
@@ -128,7 +128,11 @@ async def _plan_listener(context: Context, text: str) -> ApiListener:
     """Return the settings for the address ``text``. Raises UserError if this machine cannot listen there."""
     old = context.record.api
     setup = context.record.setup
-    address = _parse_address(text)
+    address = parse_address(text, "--api", DEFAULT_API_PORT)
+    if not address.port:
+        fix = f"omit the port to use {DEFAULT_API_PORT}"
+        raise UserError(f"--api {address}: clients cannot connect to port 0", fix=fix)
+
     listen = address if setup is None else setup.localize(address)
     if is_wildcard_address(address.host):
         # Clients and the certificate need a specific address, so use that of the first portal.
@@ -142,14 +146,3 @@ async def _plan_listener(context: Context, text: str) -> ApiListener:
         return ApiListener(address, listen, await asyncio.to_thread(generate_service_certificate, "API", address.host))
     except ValueError:
         raise UserError(f"--api {text[:80]!a}: a certificate cannot have that name", fix="give an IP address") from None
-
-
-def _parse_address(text: str) -> Address:
-    label = f"--api {text[:80]!r}"
-    try:
-        address = split_address(text, DEFAULT_API_PORT, brackets=True)
-    except ValueError as error:
-        raise UserError(f"{label}: {error}", fix="give an address of the site, such as 192.0.2.1, or off") from None
-    if not address.port:
-        raise UserError(f"{label}: clients cannot connect to port 0", fix=f"omit the port to use {DEFAULT_API_PORT}")
-    return address

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.formats import Request
-from storage_model.options.address import Address, is_wildcard_address, split_address
+from storage_model.options.address import Address, is_wildcard_address, parse_address, split_address
 from storage_model.process.host_name import get_host_name
 from storage_model.process.listening_sockets import Purpose
 from target.api.commands.configuration import (
@@ -31,7 +31,6 @@ from target.configuration.config import ArrayConfig, config_document
 from target.configuration.credentials import changed_secrets, load_secrets
 from target.configuration.portals import all_portal_groups
 from target.configuration.reload import describe_changes, volume_changes
-from target.configuration.schema import parse_address
 from target.configuration.site_record import DefaultStore, Setup
 from target.configuration.volume_files import keep_equivalent_paths
 from target.management.commands.hosts import list_sessions
@@ -209,19 +208,11 @@ def _list_groups(config: ArrayConfig) -> dict[int, tuple[Address, ...]]:
     return {group.tag: group.portals for group in all_portal_groups(config.portals, config.portal_groups)}
 
 
-def _parse_portal(text: str, default_port: int) -> Address:
-    label = f"--portal {text[:80]!r}"
-    try:
-        address = split_address(text, default_port, brackets=True)
-    except ValueError as error:
-        raise UserError(f"{label}: {error}", fix="give an address of the site, such as 192.0.2.1:3260") from None
-    if default_port and not address.port:
-        raise UserError(f"{label}: hosts cannot connect to port 0", fix=f"omit the port to keep {default_port}")
-    return address
-
-
 def _parse(texts: tuple[str, ...], default_port: int) -> tuple[Address, ...]:
-    addresses = tuple(dict.fromkeys(_parse_portal(text, default_port) for text in texts))
+    addresses = tuple(dict.fromkeys(parse_address(text, "--portal", default_port) for text in texts))
+    if default_port and (address := next((each for each in addresses if not each.port), None)):
+        fix = f"omit the port to keep {default_port}"
+        raise UserError(f"--portal {address}: hosts cannot connect to port 0", fix=fix)
     if not addresses:
         raise UserError("a portal group needs at least one address", fix="give one with --portal")
     return addresses

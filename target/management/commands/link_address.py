@@ -16,7 +16,7 @@ from dataclasses import replace
 
 from storage_model.errors import UserError
 from storage_model.formats import Request
-from storage_model.options.address import Address, is_wildcard_address, split_address
+from storage_model.options.address import Address, is_wildcard_address, parse_address, split_address
 from storage_model.process.listening_sockets import Purpose
 from storage_model.shell import format_command
 from target.api.commands.link import (
@@ -146,12 +146,7 @@ def _parse_new_address(context: Context, text: str, *, is_here: bool) -> Address
 
 
 def _parse(text: str, default_port: int | None = None) -> Address:
-    try:
-        address = split_address(text, default_port, brackets=True)
-    except ValueError as error:
-        raise UserError(
-            f"address {text[:80]!r}: {error}", fix="give an address such as 192.0.2.2 or 192.0.2.2:3262"
-        ) from None
+    address = parse_address(text, "--link-address", default_port)
     if is_wildcard_address(address.host) or not address.port:
         raise UserError(f"the peer cannot connect to {address}", fix="give an address and a port of the site's machine")
     return address

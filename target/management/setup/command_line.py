@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from storage_model.errors import UserError
-from storage_model.options.address import Address, is_wildcard_address, parse_host, peer_address, split_address
+from storage_model.options.address import Address, is_wildcard_address, parse_address, parse_host, peer_address
 from storage_model.options.token import JoinToken
 from storage_model.process.locations import default_state_dir
 from target.api.plan import Consent
@@ -15,7 +15,7 @@ from target.api.prompt import read_token
 from target.api.protocol import JsonObject
 from target.catalog.witness import WitnessSettings
 from target.configuration.config import check_iqn
-from target.configuration.schema import Origin, parse_address, read_table
+from target.configuration.schema import Origin, read_table
 from target.configuration.volumes import check_name
 from target.configuration.witness import WitnessConfig
 from target.management.setup import commands
@@ -45,10 +45,7 @@ def _site_options(args: argparse.Namespace) -> commands.SiteOptions:
 
 
 def _parse_listen(text: str) -> Address:
-    try:
-        return Address(text, 0) if peer_address(text) else split_address(text, default_port=0, brackets=True)
-    except ValueError as error:
-        raise UserError(f"--listen {text}: {error}", fix="give a local address, such as 0.0.0.0") from None
+    return Address(text, 0) if peer_address(text) else parse_address(text, "--listen", default_port=0)
 
 
 def _read_witness(args: argparse.Namespace) -> WitnessSettings | None:

@@ -60,7 +60,7 @@ async def test_set_changes_the_named_site_or_else_this_one(sites: ManagedSites) 
         ("--store /missing", "--store /missing: No such file or directory"),
         ("paris --trust 00", "omit paris"),
         ("paris --portal 127.0.0.2", "this is berlin, not paris; run this command on the machine of paris"),
-        ("paris --portal 127.0.0.1:99999", "'127.0.0.1:99999': the port must be"),
+        ("paris --portal 127.0.0.1:99999", "'127.0.0.1:99999' is not an address: the port must be"),
         ("rome --link-address 127.0.0.2", "rome"),
     ):
         status, _, error = await berlin.cli("site", "set", *arguments.split())

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from storage_model.errors import UserError
-from storage_model.options.address import Address
+from storage_model.options.address import Address, parse_address
 from storage_model.options.copy_priority import CopyPriority
 from storage_model.options.sizes import parse_size
 from storage_model.pair.states import FenceLevel
@@ -18,7 +18,6 @@ from target.configuration.monitoring import EventsConfig
 from target.configuration.options import list_settings, parse_volume_option
 from target.configuration.pairs import PairConfig
 from target.configuration.remote_copy import RemoteCopyConfig
-from target.configuration.schema import parse_address
 from target.configuration.volumes import VolumeConfig
 from target.testing.harness.processes import ROOT
 from tests.support.configuration import parse_config
@@ -158,9 +157,11 @@ WRONG = [
     ('state_dir = "state-a"', 'statedir = "state-a"',
      "f.toml: array.statedir is not a known key: did you mean state_dir?"),
     ('"[::1]:3260"', '"127.0.0.1"',
-     "f.toml: array.portals: '127.0.0.1' is not an address (host:port, such as 127.0.0.1:3260 or [::1]:3260)"),
+     "f.toml: array.portals: '127.0.0.1' is not an address: the port is missing;"
+     " give HOST:PORT, such as 192.0.2.1:3260 or [2001:db8::1]:3260"),
     ('"[::1]:3260"', '"h:65536"',
-     "f.toml: array.portals: 'h:65536' is not an address (host:port, such as 127.0.0.1:3260 or [::1]:3260)"),
+     "f.toml: array.portals: 'h:65536' is not an address: the port must be a number from 0 to 65535;"
+     " give HOST:PORT, such as 192.0.2.1:3260 or [2001:db8::1]:3260"),
     ('portals = ["127.0.0.1:3260", "[::1]:3260"]', "portals = []",
      "f.toml: array.portals = [] must name at least one address"),
     ('portals = ["127.0.0.1:3260", "[::1]:3260"]', 'portals = "h:1"',
@@ -170,7 +171,8 @@ WRONG = [
     ('listen = "127.0.0.1:3262"\n', "",
      "f.toml: remote_copy.listen is missing; add it; pairvol config example site-a prints a complete file"),
     ('peer = "site-b.example:3272"', 'peer = ""',
-     "f.toml: remote_copy.peer: '' is not an address (host:port, such as 127.0.0.1:3260 or [::1]:3260)"),
+     "f.toml: remote_copy.peer: '' is not an address: the host must be a name or an IP address;"
+     " give HOST:PORT, such as 192.0.2.1:3260 or [2001:db8::1]:3260"),
     ('peer_serial = "30096"', 'peer_serial = "30095"',
      "f.toml: remote_copy.peer_serial = '30095' must be the peer's serial number"
      " (5 to 12 digits, and different from array.serial)"),

@@ -76,7 +76,7 @@ def test_port_0_is_not_a_duplicate_address() -> None:
          "f.toml: portal_groups[0].portals: '127.0.0.1:3260' belongs to portal group 1 already;"
          " " 'choose another address or port'),
         ('"127.0.0.1:3270"', '"127.0.0.1"', "f.toml: portal_groups[0].portals: '127.0.0.1' is not an address"
-         " (host:port, such as 127.0.0.1:3260 or [::1]:3260)"),
+         ": the port is missing; give HOST:PORT, such as 192.0.2.1:3260 or [2001:db8::1]:3260"),
         ('"standby"', '"offline"', "f.toml: portal_groups[0].alua = 'offline' must be one of active/optimized,"
          " active/non-optimized, standby, unavailable"),
         ('"standby"', "2", "f.toml: portal_groups[0].alua = 2 must be text"),
@@ -94,9 +94,10 @@ def test_port_0_is_not_a_duplicate_address() -> None:
          "f.toml: portal_groups[1].advertise = '203.0.113.5:0': initiators cannot connect to port 0;"
          " give the actual port"),
         ('"203.0.113.5:3260"', "3260", "f.toml: portal_groups[1].advertise: '3260' is not an address"
-         " (host:port, such as 127.0.0.1:3260 or [::1]:3260)"),
+         ": the port is missing; give HOST:PORT, such as 192.0.2.1:3260 or [2001:db8::1]:3260"),
         ('"203.0.113.5:3260"', '"a.example,b.example:3260"', "f.toml: portal_groups[1].advertise:"
-         " 'a.example,b.example:3260' is not an address (host:port, such as 127.0.0.1:3260 or [::1]:3260)"),
+         " 'a.example,b.example:3260' is not an address: the host must be a name or an IP address;"
+         " give HOST:PORT, such as 192.0.2.1:3260 or [2001:db8::1]:3260"),
         ('alua = "standby"', 'aula = "standby"',
          "f.toml: portal_groups[0].aula is not a known key: did you mean alua?"),
     ],

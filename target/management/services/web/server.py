@@ -12,7 +12,7 @@ import aiohttp
 from aiohttp import web
 
 from storage_model.errors import UserError
-from storage_model.options.address import Address, is_loopback, split_address
+from storage_model.options.address import Address, is_loopback, parse_host_header
 from storage_model.options.secret import Secret, has_token
 from storage_model.process.listening_sockets import ListeningSocket, Purpose
 from target.api.commands.events import Event
@@ -45,14 +45,6 @@ _HEADERS = {
 }
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-
-
-def _parse_host(header: str) -> str:
-    """Return the host of a ``Host`` header, without the port and the brackets of an IPv6 address."""
-    try:
-        return split_address(header, default_port=80, brackets=True).host
-    except ValueError:
-        return header
 
 
 class WebServer:
@@ -150,7 +142,7 @@ class WebServer:
             return None
 
         config = self._array.config.web
-        name = _parse_host(request.headers.get("Host", "localhost"))
+        name = parse_host_header(request.headers.get("Host", "localhost"))
         if config is not None and not config.accepts_host(name):
             fix = "use the IP address, or add the name to http.hosts and run pairvol config reload"
             return web.Response(status=421, text=f"{name[:255]!a} is not a known name of this web UI: {fix}\n")

@@ -97,7 +97,7 @@ def test_fault_is_parsed_and_round_trips(text: str, fields: dict[str, object]) -
         ("bad-digest=both", "use bad-digest=header|data"),
         ("delay=nan", "use 0 to 3600 seconds"),
         ("delay=-1", "use 0 to 3600 seconds"),
-        ("redirect=nowhere", "use HOST:PORT"),
+        ("redirect=nowhere", "give HOST:PORT"),
         ("fail,lba", "must be given once"),
         ("fail,lba=1,lba=2", "must be given once"),
         ("fail,time=1", "did you mean times"),
