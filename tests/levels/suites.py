@@ -73,7 +73,7 @@ PREFIXES = {
     Suite.LINUX: ("tests/system/linux/",),
     Suite.PACEMAKER: ("tests/system/clusters/",),
     Suite.SYSTEMD: ("tests/system/systemd/",),
-    Suite.TOOLS: ("tests/campaigns/chaos/", "tests/matrix/", "tests/integration/scripts/test_bench_command.py"),
+    Suite.TOOLS: ("tests/campaigns/chaos/", "tests/integration/scripts/test_bench_command.py"),
 }
 """The starts of the IDs of each suite's system tests. A campaign includes the basic tests that a level also runs."""
 

@@ -25,8 +25,6 @@ REGIONS = 64
 VOLUME_BYTES = REGIONS * REGION_BYTES
 ZEROS = ""
 """The label of a region that has only zeros."""
-FOREIGN = "foreign"
-"""The label of the data on a disk that belongs to another system."""
 GOOD = "GOOD"
 CONFLICT = ScsiStatus.RESERVATION_CONFLICT.name
 _NOT_SUPPORTED = str(SenseData(SenseKey.ILLEGAL_REQUEST, AscAscq.LOGICAL_UNIT_NOT_SUPPORTED))
@@ -61,11 +59,6 @@ class Contents:
             self.history[region].add(label)
             for image in self.images:
                 image[region] = {label} if is_acknowledged else image[region] | {label}
-
-    def allow(self, other: "Contents") -> None:
-        """Accept the data of ``other`` as an alternative."""
-        self.images += other.images
-        self.history = [own | others for own, others in zip(self.history, other.history, strict=True)]
 
     def allow_older(self) -> None:
         """Accept the loss of any writes so far."""

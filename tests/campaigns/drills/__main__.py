@@ -9,9 +9,10 @@ from collections import Counter
 
 from tests.campaigns.drills.drill import Drill, list_drills
 from tests.campaigns.drills.mutants import MUTANTS
+from tests.campaigns.drills.mutation import Mutant, is_caught
+from tests.campaigns.drills.reporting import matches
 from tests.campaigns.drills.runner import run_process_drills, run_seeds, run_simulated_drills
-from tests.matrix.mutants import Mutant, is_caught
-from tests.matrix.reporting import matches
+from tests.campaigns.drills.store_faults.drill import StoreDrill, list_store_drills
 
 
 def _parse_arguments() -> argparse.Namespace:
@@ -19,8 +20,8 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument(
         "patterns",
         nargs="*",
-        metavar="DISASTER/INSTALLATION/STORE/ADMINISTRATOR/STOP/LINK",
-        help="the drills to run, such as 'disk-*/one-site/file' or 'harmless-*'; an omitted part matches all",
+        metavar="DRILL",
+        help="drills, such as 'disk-*/one-site/file', 'harmless-*' or 'store-hung'; an omitted part matches all",
     )
     parser.add_argument("--list", action="store_true", help="print the selected drills instead of running them")
     parser.add_argument("--simulated", action="store_true", help="omit the drills that need root")
@@ -33,15 +34,15 @@ def _parse_arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-async def _run_mutants(drills: list[Drill], jobs: int) -> int:
+async def _run_mutants(drills: list[Drill | StoreDrill], jobs: int) -> int:
     """Run the mutants that one of ``drills`` must catch, and return the exit status."""
     slots = asyncio.Semaphore(jobs)
 
     async def run(mutant: Mutant) -> bool:
         async with slots:
-            return await is_caught(mutant, "tests.campaigns.drills")
+            return await is_caught(mutant)
 
-    selected = [mutant for mutant in MUTANTS if any(matches(drill, mutant.cell) for drill in drills)]
+    selected = [mutant for mutant in MUTANTS if any(matches(drill, mutant.drill) for drill in drills)]
     if not selected:
         print("the selected drills have no mutant; see tests/campaigns/drills/mutants.py", file=sys.stderr)
         return 2
@@ -57,7 +58,7 @@ def main() -> int:
         summary = ", ".join(f"{name} {count}" for name, count in sorted(counts.items()))
         print(f"{args.random} seeds, {violations} with a violation: {summary}")
         return int(violations > 0)
-    drills = [each for each in list_drills() if not (args.simulated and each.needs_root)]
+    drills = [each for each in (*list_drills(), *list_store_drills()) if not (args.simulated and each.needs_root)]
     for pattern in args.patterns:
         if not any(matches(drill, pattern) for drill in drills):
             print(f"no drill matches {pattern}; see --list", file=sys.stderr)

@@ -15,9 +15,9 @@ from collections.abc import AsyncIterator
 from storage_model.errors import PairvolError
 from target.api.advice import Fix
 from target.api.health_report import Health, Kind
-from tests.campaigns.drills.installation import Shop
-from tests.matrix.advice import has_option
-from tests.matrix.installation import Property
+from tests.campaigns.drills.advice import has_option
+from tests.campaigns.drills.installation import Property
+from tests.campaigns.drills.shop import Shop
 from tests.support.managed_sites import ManagedSite
 
 _POLL_SECONDS = 1.0

@@ -7,8 +7,8 @@ from initiator_shim.named_commands import build_command
 from storage_model.standards.scsi_pages import VpdPage
 from target.api.health_report import Level
 from target.testing.harness.waiting import WaitTimeout, wait_until
-from tests.campaigns.drills.installation import GROUP, Copy, Point, Shop
-from tests.matrix.installation import Kind, Property, Violation, Volume
+from tests.campaigns.drills.installation import Kind, Property, Violation, Volume
+from tests.campaigns.drills.shop import GROUP, Copy, Point, Shop
 from tests.support.hosts import GOOD, Contents, Host
 from tests.support.managed_sites import ManagedSite
 

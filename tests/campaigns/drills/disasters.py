@@ -10,13 +10,17 @@ from unittest.mock import patch
 from target.backup.vault import scrub
 from target.testing.harness.waiting import wait_until
 from tests.campaigns.drills import procedures
+from tests.campaigns.drills.advice import run_confirmed, take_over
 from tests.campaigns.drills.checks import (
     attach_host,
     check_data_at_every_site,
     check_no_silent_loss,
     find_newest_snapshot,
 )
-from tests.campaigns.drills.installation import (
+from tests.campaigns.drills.disks import fill_file_system, mount_small_disk
+from tests.campaigns.drills.installation import INTERVAL_SECONDS, Kind, Property
+from tests.campaigns.drills.machines import SimulatedShop
+from tests.campaigns.drills.shop import (
     COLD_REGION,
     GROUP,
     HOT_REGIONS,
@@ -29,11 +33,7 @@ from tests.campaigns.drills.installation import (
     Shop,
     Stop,
 )
-from tests.campaigns.drills.machines import SimulatedShop
 from tests.campaigns.drills.stores import STORES, BlockDevice, LargeBlocks, Store
-from tests.matrix.advice import run_confirmed, take_over
-from tests.matrix.disks import fill_file_system, mount_small_disk
-from tests.matrix.installation import INTERVAL_SECONDS, Kind, Property
 from tests.simulation.management.state_disk import FileImage, Image, read_image
 from tests.support.hosts import GOOD, REGION_BYTES, VOLUME_BYTES, encode_region
 from tests.support.managed_sites import ManagedSite

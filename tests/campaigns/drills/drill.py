@@ -9,20 +9,18 @@ from functools import cache, partial
 from itertools import product
 from pathlib import Path
 from tempfile import mkdtemp
-from typing import NamedTuple
 
 from target.testing.harness.processes import ProcessFailed
 from target.testing.harness.waiting import WaitTimeout, wait_until
 from tests.campaigns.drills import checks
+from tests.campaigns.drills.advice import recover
 from tests.campaigns.drills.advice_watcher import AdviceWatcher
 from tests.campaigns.drills.disasters import DISASTERS, Disaster
 from tests.campaigns.drills.harmless_events import HARMLESS_EVENTS, HarmlessEvent
-from tests.campaigns.drills.installation import HOUR_SECONDS, OUTAGES, Administrator, Outage, Point, Shop
+from tests.campaigns.drills.installation import INTERVAL_SECONDS, PAIRED, Kind, Property, Result, Violation
 from tests.campaigns.drills.machines import ProcessShop, SimulatedShop, prepare_machines
+from tests.campaigns.drills.shop import HOUR_SECONDS, OUTAGES, Administrator, Outage, Point, Shop
 from tests.campaigns.drills.stores import LargeBlocks, Rbd, Store
-from tests.matrix.advice import recover
-from tests.matrix.checks import check_logs
-from tests.matrix.installation import INTERVAL_SECONDS, PAIRED, Kind, Property, Violation
 from tests.simulation.event_loop import Process
 from tests.simulation.management.cell import CellFailed, Lab
 from tests.simulation.management.world import Backup, World
@@ -55,6 +53,10 @@ class Drill:
         return self.disaster.needs_processes or self.store.needs_root
 
     @property
+    def needs_ceph(self) -> bool:
+        return self.store is Rbd
+
+    @property
     def needs_processes(self) -> bool:
         """False if it runs in the simulator. A harmless event needs the simulator's faults even on a real device."""
         return self.disaster.needs_processes if self.is_harmless else self.needs_root
@@ -71,12 +73,9 @@ class Drill:
             return self.administrator is not Administrator.LATE
         return self.store is LargeBlocks and self.administrator is not Administrator.AT_ONCE
 
-
-class Result(NamedTuple):
-    """The violations of a drill. ``error`` is set if it is *broken*, which means that it has not reached its checks."""
-
-    violations: list[tuple[Property, str]]
-    error: str = ""
+    async def run_with_processes(self, directory: Path) -> Result:
+        """Run the drill in the empty ``directory``."""
+        return await _run(self, ProcessShop, directory)
 
 
 def list_drills() -> Iterator[Drill]:
@@ -193,13 +192,8 @@ async def _run(drill: Drill, make_shop: Callable[..., Shop], directory: Path) ->
         except Exception as error:
             (directory / "traceback").write_text(traceback.format_exc())
             return Result(shop.violations, repr(error))
-    check_logs(shop)
+    shop.check_logs()
     return Result(shop.violations)
-
-
-async def run_with_processes(drill: Drill, directory: Path) -> Result:
-    """Run ``drill`` in the empty ``directory``."""
-    return await _run(drill, ProcessShop, directory)
 
 
 @cache

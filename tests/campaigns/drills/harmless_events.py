@@ -17,7 +17,9 @@ from target.runtime.machine_identity import machine_identity
 from target.testing.harness.waiting import wait_until
 from tests.campaigns.drills.checks import check_no_silent_loss, wait_until_healthy
 from tests.campaigns.drills.disasters import FAILOVER_SECONDS, ONE_SITE, TWO_SITES, Disaster
-from tests.campaigns.drills.installation import (
+from tests.campaigns.drills.disks import fill_file_system, mount_small_disk
+from tests.campaigns.drills.installation import Kind, Property
+from tests.campaigns.drills.shop import (
     COLD_REGION,
     GROUP,
     HOUR_SECONDS,
@@ -28,8 +30,6 @@ from tests.campaigns.drills.installation import (
     Stop,
 )
 from tests.campaigns.drills.stores import BlockDevice, Store
-from tests.matrix.disks import fill_file_system, mount_small_disk
-from tests.matrix.installation import Kind, Property
 from tests.simulation.management.state_disk import Image, read_image
 from tests.support.cdbs import SYNCHRONIZE_CACHE
 from tests.support.hosts import GOOD, REGION_BYTES, REGIONS, ZEROS

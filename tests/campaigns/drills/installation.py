@@ -1,243 +1,230 @@
-"""The installation of a drill, as the guides set it up, and what its administrator knows.
+"""The sites of a drill, and the expectations of their hosts and their administrator.
 
-The group ``shop`` has the volumes ``db`` and ``log``, hourly snapshots, and a backup every five minutes to a vault with
-the default retention. The subclasses in ``tests.campaigns.drills.machines`` provide its machines and its clock.
+The arrays are reached only as users reach them: by command lines, iSCSI and files.
 """
 
-import contextlib
-import copy
+import asyncio
+import itertools
+import json
+import shlex
+import time
 from abc import ABC, abstractmethod
 from contextlib import AsyncExitStack
-from enum import StrEnum
+from dataclasses import dataclass, field
+from enum import Enum, IntEnum
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
-from target.testing.harness.waiting import WaitTimeout, wait_until
-from target.volumes.flush_predictor import MAX_WRITES_PER_COMMIT
-from tests.campaigns.drills.stores import Store
-from tests.matrix.installation import INTERVAL_SECONDS, Kind, MatrixSetup, Volume
-from tests.support.hosts import GOOD, VOLUME_BYTES, Contents, Host
-from tests.support.managed_sites import ManagedSite
+from target.testing.harness.processes import ProcessFailed, ProcessResult
+from target.testing.harness.waiting import wait_until
+from tests.campaigns.drills import instruments
+from tests.campaigns.drills.cli_threads import run_cli
+from tests.support.hosts import GOOD, ZEROS, Contents, Host
+from tests.support.managed_sites import ManagedSite, ManagedSites
 
-GROUP = "shop"
-HOUR_SECONDS = 3600
-HOT_REGIONS = range(12)
-"""The regions that the host keeps rewriting."""
-COLD_REGION = 14
-"""A region that the host has written only once, and whose data no other region has."""
-BACKUP_SECONDS = 18.0
-"""The time in which a backup that is due has arrived, even if its earlier attempts have failed."""
-_LATE_INTERVALS = 3
-
-Copy: TypeAlias = dict[str, Contents]
-"""The data of the group, by volume."""
+COMMAND_DEADLINE_SECONDS = 60.0
+INTERVAL_SECONDS = 300
+"""The interval of the backups, as in the guide."""
 
 
-class Administrator(StrEnum):
-    AT_ONCE = "at-once"
-    LATE = "late"
-    """Several backup intervals pass before each step."""
-    OVERLOOKS = "overlooks"
-    """A second host stays attached during the recovery."""
+class Property(IntEnum):
+    """The properties that must hold in every drill."""
+
+    ENDS = 1
+    """The command ends in time. It completes, or changes nothing, or leaves a job that completes by itself."""
+    ISOLATED = 2
+    """Other volumes keep serving, and keep their snapshots."""
+    NO_LOSS = 3
+    """No data is lost, changed or exposed without a confirmation. A valid snapshot has the right data."""
+    TRUTHFUL = 4
+    """The output and the exit status agree with what hosts then see."""
+    RECOVERS = 5
+    """Once the fault is repaired, the commands that health advises reach HEALTHY."""
+    BACKED_UP = 6
+    """Recovery points stay valid, and have the right data."""
 
 
-class Stop(StrEnum):
-    CLEAN = "stopped"
-    KILL = "killed"
-    POWER_CUT = "power-cut"
+class Violation(Exception):
+    """A violated property, after which the drill cannot continue."""
+
+    def __init__(self, violated: Property, text: str) -> None:
+        super().__init__(text)
+        self.violated = violated
 
 
-class Outage(NamedTuple):
-    """The way in which berlin stops, and whether it reaches paris and the witness when it starts again."""
+class Result(NamedTuple):
+    """The violations of a drill. ``error`` is set if it is *broken*, which means that it has not reached its checks."""
 
-    stop: Stop
-    has_link: bool
-
-    def __str__(self) -> str:
-        return f"{self.stop}/link-{'up' if self.has_link else 'down'}"
+    violations: list[tuple[Property, str]]
+    error: str = ""
 
 
-OUTAGES = tuple(Outage(stop, has_link) for stop in reversed(Stop) for has_link in (True, False))
+class Kind(Enum):
+    """The kind of a volume. Its value is the option of ``volume add``."""
+
+    ACTIVE_ACTIVE = "--active-active"
+    REPLICATED = "--active-passive"
+    LOCAL = "--local"
 
 
-class Point(NamedTuple):
-    """A recovery point, and the data that it must have."""
+PAIRED = frozenset({Kind.ACTIVE_ACTIVE, Kind.REPLICATED})
+
+
+@dataclass
+class Volume:
+    """A volume as its host knows it."""
 
     name: str
-    data: Copy
+    lun: int
+    host: Host
+    wwid: str = ""
+    contents: Contents = field(default_factory=Contents)
 
 
-class Shop(MatrixSetup, ABC):
-    """The sites, the vault oslo, and the spare machine rome. berlin has its volumes on ``store``."""
+class Installation(ABC):
+    """berlin and paris with a witness. berlin has the store of ``db`` on ``disk``. Commands run at ``here``."""
 
-    def __init__(
-        self, directory: Path, kind: Kind, store: type[Store], administrator: Administrator, cleanup: AsyncExitStack
-    ) -> None:
-        super().__init__(directory, kind, "berlin", cleanup)
-        self.rome = ManagedSite(directory, "rome")
-        self.store = store(self)
-        self.administrator = administrator
-        node = Host("node", store.block_bytes)
-        self.db = Volume("db", 0, node)
-        self.other = Volume("log", 1, node)
-        self.backup_host = Host("backup", store.block_bytes)
-        self.new_host = Host("new", store.block_bytes)
-        self.overlooked_host = Host("overlooked", store.block_bytes)
-        self.is_host_overlooked = False
-        self.inevitable_findings = {"snapshot_evicted"}
-        self.snapshot_retention = "24"
-        """The ``--keep`` of the hourly snapshots, or "" if the group has none."""
-        self.newest_point = Point("", {})
-        self.replacement: ManagedSite | None = None
-        """The array that serves the group after the loss of all sites."""
-
-    # The machines
-
-    @abstractmethod
-    async def start_machines(self) -> None:
-        """Start the sites without volumes, and the vault. Set ``token``."""
-
-    @abstractmethod
-    def read_clock(self) -> float:
-        """Return the Unix time of the arrays."""
-
-    @abstractmethod
-    def skip_time(self, seconds: float) -> None:
-        """Advance the clocks of the arrays."""
+    def __init__(self, directory: Path, kind: Kind, site: str, cleanup: AsyncExitStack) -> None:
+        self.directory = directory
+        self.kind = kind
+        self.cleanup = cleanup
+        self.sites = ManagedSites(directory)
+        self.disk = directory / "disk"
+        self.db = Volume("db", 0, Host("node"))
+        self.other = Volume("other", 1, Host("bystander"))
+        self.backup_host = Host("backup")
+        self.new_host = Host("new")
+        self.oslo = ManagedSite(directory, "oslo")
+        self.instruments = instruments.Instruments(directory)
+        for machine in (self.sites.berlin, self.sites.paris, self.oslo):
+            machine.module = instruments.__name__
+        self.token = ""
+        """The token by which the sites reach the vault."""
+        self.is_vault_best = False
+        """True if the operator knows that no site has data as good as the vault's."""
+        self.good_site = "berlin"
+        """The site that has acknowledged the latest write to ``db``, and whose data the operator keeps."""
+        self.lost_disk_site = ""
+        """The site whose disk will not return."""
+        self.lost_site = ""
+        """The site that the operator knows to be off."""
+        self.violations: list[tuple[Property, str]] = []
+        self._site = site
+        self._labels = (f"write {number}" for number in itertools.count(1))
+        self._started_at = time.monotonic()
 
     @property
-    def berlin(self) -> ManagedSite:
-        return self.sites.berlin
+    def here(self) -> ManagedSite:
+        return self.sites[self._site]
 
     @property
-    def paris(self) -> ManagedSite:
-        return self.sites.paris
-
-    @property
-    def volumes(self) -> tuple[Volume, Volume]:
-        return self.db, self.other
+    def peer(self) -> ManagedSite:
+        return self.sites["paris" if self._site == "berlin" else "berlin"]
 
     @property
     def running_sites(self) -> list[ManagedSite]:
-        return [self.replacement] if self.replacement else super().running_sites
+        return [site for site in (self.here, self.peer) if site.running]
 
     @property
     def monitored_sites(self) -> list[ManagedSite]:
-        return list(dict.fromkeys([*self.running_sites, self.oslo]))
+        """The arrays whose health the operator reads."""
+        return self.running_sites
 
     def get_site(self, name: str) -> ManagedSite:
-        return self.rome if name == self.rome.site else super().get_site(name)
+        return self.oslo if name == self.oslo.site else self.sites[name]
 
-    # The administrator
+    def log(self, text: str) -> None:
+        with (self.directory / "drill.log").open("a") as file:
+            print(f"{time.monotonic() - self._started_at:5.1f} s  {text}", file=file)
 
+    def check(self, is_right: object, checked: Property, text: str) -> None:
+        """Record a violation of ``checked`` unless ``is_right``."""
+        if not is_right:
+            self.log(f"VIOLATION of property {checked.value}: {text}")
+            self.violations.append((checked, text))
+
+    def check_logs(self) -> None:
+        for log in self.directory.glob("*.log"):
+            if log.name != "drill.log":
+                self.check("Traceback" not in log.read_text(), Property.ENDS, f"{log.name} has a traceback")
+
+    # The operator
+
+    @abstractmethod
     def accept_losses(self, line: str, warning: str) -> None:
-        """Keep the expectations, because no confirmation excuses the loss of the best copy."""
-        if line.startswith("backup restore"):
-            self.is_vault_best = False
+        """Lower the expectations by what the operator has confirmed with the command ``line``."""
 
     def judge_advice(self, condition: str, command: str) -> bool | None:
-        if self.is_host_overlooked and self.overlooked_host.iqn in command:
-            return False
-        if command.startswith("pairvol witness"):  # the simulated witness has no commands
-            return False
-        if command.startswith("pairvol backup restore"):
-            return self.is_vault_best
-        if condition.startswith("If the side files are lost"):
-            return bool(self.lost_disk_site)
+        """Return whether the operator follows a piece of advice, or None to decide by its condition alone."""
         return None
 
     def is_inevitable(self, finding: dict[str, Any]) -> bool:
-        is_overlooked = self.is_host_overlooked and finding["kind"] == "stale_lun_mapping"
-        return bool(self.lost_site) or is_overlooked or finding["kind"] in self.inevitable_findings
-
-    async def hesitate(self) -> None:
-        """Let several backup intervals pass, if the administrator is late."""
-        if self.administrator is Administrator.LATE:
-            for _ in range(_LATE_INTERVALS - 1):
-                await self.pass_time(INTERVAL_SECONDS, within_seconds=2.0)
-            await self.pass_time(INTERVAL_SECONDS)
-
-    async def overlook_host(self, *sites: ManagedSite) -> None:
-        """Let a second host cache the volumes at ``sites``, if the administrator is going to overlook one."""
-        if self.administrator is Administrator.OVERLOOKS:
-            self.is_host_overlooked = True
-            for site in sites:
-                for volume in self.volumes:
-                    await self.overlooked_host.find_path(site, volume.lun)
-
-    # Normal operation
-
-    async def set_up(self, primary: str, *, has_auto_failover: bool = False) -> None:
-        """Create the group with its primary at ``primary``, write its first data, and start the schedules."""
-        await self.start_machines()
-        berlin = self.berlin
-        self.skip_time(HOUR_SECONDS - self.read_clock() % HOUR_SECONDS)  # no period ends unless the drill says so
-        for volume in self.volumes:
-            options = f"{await self.store.provide(volume.name)} {self.kind.options}"
-            options += " --auto-failover" if has_auto_failover else ""
-            await self.must(berlin, f"volume add {volume.name} {options} --lun {volume.lun} --group {GROUP}")
-        await self.must(berlin, f"host add {self.backup_host.iqn} --no-chap")
-        await self.must(berlin, f"host add {self.db.host.iqn} --volume db log --no-chap")
-        if self.administrator is Administrator.OVERLOOKS:
-            await self.must(berlin, f"host add {self.overlooked_host.iqn} --volume db log --no-chap")
-        if primary != berlin.site:
-            await self.must(berlin, f"pair swap {GROUP} --to {primary}")
-            self.good_site = primary
-        for volume in self.volumes:
-            path = await volume.host.find_path(self.sites[primary], volume.lun)
-            assert path is not None and path.size_bytes == VOLUME_BYTES, f"the path to {volume.name} is {path}"
-            volume.wwid = path.wwid
-        await self.work(range(COLD_REGION))
-        await self.work(range(COLD_REGION, COLD_REGION + 1))
-        if self.snapshot_retention:
-            await self.must(berlin, f"snapshot schedule {GROUP} --every 1h --keep {self.snapshot_retention}")
-        await self.must(berlin, f"backup add {GROUP} {self.token} --every 5min")
-        assert await self._wait_for_point(BACKUP_SECONDS), "the first recovery point has not arrived"
-
-    async def work(self, regions: range = HOT_REGIONS) -> None:
-        """Write new data to both volumes. Raises WaitTimeout."""
-        for volume in self.volumes:
-            await self.must_write(volume, regions)
-
-    async def work_without_flush(self) -> None:
-        """Write new data to both volumes, and leave it in the caches of the sites."""
-        site = self.sites[self.good_site]
-
-        # After each of the first few writes, an array may expect a flush, and start it early.
-        for number in range(MAX_WRITES_PER_COMMIT + 1):
-            label = f"cached {number}"
-            for volume in self.volumes:
-                outcome = await volume.host.write(site, volume.lun, range(2), label, fua=False)
-                assert outcome == GOOD, outcome
-                volume.contents.record(range(2), label, is_acknowledged=True)
-
-    def copy_data(self) -> Copy:
-        """Return the data that the host expects now."""
-        return {volume.name: copy.deepcopy(volume.contents) for volume in self.volumes}
-
-    async def back_up(self, period_seconds: int = INTERVAL_SECONDS) -> Point:
-        """Let a period pass in which the backup must work, and return its point."""
-        assert await self.pass_time(period_seconds), "the scheduled recovery point has not arrived"
-        return self.newest_point
-
-    async def pass_time(self, period_seconds: int, within_seconds: float = BACKUP_SECONDS) -> bool:
-        """Skip to the start of the next period. Return True as soon as the vault has a point from it."""
-        self.skip_time(period_seconds - self.read_clock() % period_seconds)
-        self.log(f"the next period of {period_seconds} s begins")
-        return await self._wait_for_point(within_seconds)
-
-    async def _wait_for_point(self, within_seconds: float) -> bool:
-        period = self.read_clock() // INTERVAL_SECONDS
-
-        async def find() -> str:
-            points = await self.list_points() if self.oslo.running else []
-            return next((each["point"] for each in points if each["created_at"] // INTERVAL_SECONDS == period), "")
-
-        with contextlib.suppress(WaitTimeout):
-            self.newest_point = Point(await wait_until(find, within=within_seconds, interval=1.5), self.copy_data())
-            return True
+        """Return True if no command can remove ``finding``, so that the recovery ends without that."""
         return False
 
-    async def list_points(self) -> list[dict[str, Any]]:
-        """Return the recovery points, oldest first."""
-        return list((await self.query(self.oslo, f"backup list {GROUP}")).get("points", ()))
+    # Commands
+
+    async def cli(self, site: ManagedSite, line: str) -> ProcessResult:
+        """Run a command line at ``site``. Raises Violation if it does not end in time."""
+        try:
+            async with asyncio.timeout(COMMAND_DEADLINE_SECONDS):
+                done = await self._run_cli(site, line)
+        except TimeoutError:
+            raise Violation(Property.ENDS, f"`{line}` does not end at {site.site}") from None
+        shown = done.error if "--json" in line else done.error + done.output.partition("\n\n")[0]
+        self.log(f"{site.site}$ pairvol {line} -> {done.status}  {shown.strip()[:1500]}")
+        is_bug = "Traceback" in done.error or "internal error" in done.error
+        self.check(not is_bug, Property.ENDS, f"`{line}` crashes: {done.error.strip()[-200:]}")
+        return done
+
+    async def _run_cli(self, site: ManagedSite, line: str) -> ProcessResult:
+        return await run_cli("-a", str(site.state), *shlex.split(line))
+
+    async def must(self, site: ManagedSite, line: str) -> ProcessResult:
+        """Run a command that prepares the drill. Raises ProcessFailed unless it succeeds."""
+        done = await self.cli(site, line)
+        if done.status:
+            raise ProcessFailed(f"`{line}` fails at {site.site}: {done.error.strip()}")
+        return done
+
+    async def query(self, site: ManagedSite, line: str) -> Any:
+        """Return the JSON output of a command that changes nothing. Raises Violation if it has none."""
+        done = await self.cli(site, f"{line} --json")
+        if not done.output:
+            raise Violation(Property.ENDS, f"`{line}` fails at {site.site}: {done.error.strip()}")
+        return json.loads(done.output)
+
+    async def find_volume(self, site: ManagedSite, name: str) -> dict[str, Any]:
+        """Return the volume's row of ``volume list``, which is empty if the site lacks the volume."""
+        return next((each for each in (await self.query(site, "volume list"))["volumes"] if each["name"] == name), {})
+
+    async def list_snapshots(self, site: ManagedSite) -> dict[tuple[str, str, str], dict[str, Any]]:
+        """Return the rows of ``snapshot list``, by volume, snapshot and site."""
+        rows = (await self.query(site, "snapshot list"))["snapshots"]
+        return {(each["name"], each["snapshot"], each["site"]): each for each in rows}
+
+    # Host I/O
+
+    async def is_serving(self, volume: Volume, site: ManagedSite) -> bool:
+        """Return True if the volume's host has an active path with the known WWID at ``site``."""
+        path = await volume.host.find_path(site, volume.lun)
+        return path is not None and path.is_active and path.wwid == volume.wwid
+
+    async def write(self, volume: Volume, regions: range, *, is_unmap: bool = False) -> bool:
+        """Write like multipath software, on the first active path that accepts it. Return False if none does."""
+        label = ZEROS if is_unmap else next(self._labels)
+        for site in sorted(self.running_sites, key=lambda site: site.site != self.good_site):
+            if await self.is_serving(volume, site):
+                outcome = await volume.host.write(site, volume.lun, regions, label)
+                volume.contents.record(regions, label, is_acknowledged=outcome == GOOD)
+                if volume is self.db:
+                    self.log(f"{site.site}: {label or 'unmap'} to {regions} -> {outcome}")
+                    self.good_site = site.site if outcome == GOOD else self.good_site
+                if outcome == GOOD:
+                    return True
+        return False
+
+    async def must_write(self, volume: Volume, regions: range, *, is_unmap: bool = False) -> None:
+        """Repeat a write until it is acknowledged. Raises WaitTimeout."""
+        what = f"a write to {volume.name}"
+        await wait_until(lambda: self.write(volume, regions, is_unmap=is_unmap), what=what, interval=0.2)

@@ -13,9 +13,9 @@ from target.management.setup import commands
 from target.management.setup.site_directory import SiteDirectory
 from target.testing.harness.arrays import NamedTarget
 from target.testing.harness.processes import ProcessResult
-from tests.campaigns.drills.installation import Administrator, Shop, Stop
+from tests.campaigns.drills.installation import PAIRED, Kind
+from tests.campaigns.drills.shop import Administrator, Shop, Stop
 from tests.campaigns.drills.stores import Store
-from tests.matrix.installation import PAIRED, Kind
 from tests.simulation.event_loop import PROCESS
 from tests.simulation.management.state_disk import Image, read_image
 from tests.simulation.management.world import MACHINES, Backup, Site, World

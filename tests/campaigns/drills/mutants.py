@@ -1,6 +1,6 @@
 """Mutants for the drills: one deliberate bug in each guarantee of the recovery, and a drill that catches it."""
 
-from tests.matrix.mutants import Mutant
+from tests.campaigns.drills.mutation import Mutant
 
 MUTANTS = [
     Mutant(
@@ -178,5 +178,29 @@ MUTANTS = [
         "0",
         "harmless-many-schedules/active-active/file/at-once",
         "ISOLATED: each snapshot starts in one of only",
+    ),
+    Mutant(
+        "oldest-deletion-needs-space",
+        "target/management/commands/snapshots.py",
+        "await chain.measure_merge(records[0].number)",
+        "REGION_BYTES",
+        "store-full/snapshot-delete-oldest/berlin",
+        "ENDS: refused",
+    ),
+    Mutant(
+        "command-waits-for-a-hung-disk",
+        "target/management/commands/snapshots.py",
+        "await volume.check_responds()",
+        "pass",
+        "store-hung/snapshot-delete-oldest/berlin",
+        "ENDS: `snapshot delete .* does not end",
+    ),
+    Mutant(
+        "event-loop-waits-for-a-disk",
+        "target/volumes/store_access.py",
+        "    running = _calls.copy()",
+        "    os.path.exists(path)\n    running = _calls.copy()",
+        "store-hung/volume-grow/berlin",
+        "ISOLATED: berlin no longer serves the bystander",
     ),
 ]

@@ -1,8 +1,8 @@
 """The procedures of the recovery page, for the disasters for which health alone cannot know the right step."""
 
-from tests.campaigns.drills.installation import GROUP, Shop
-from tests.matrix.advice import run_confirmed
-from tests.matrix.installation import Property, Violation
+from tests.campaigns.drills.advice import run_confirmed
+from tests.campaigns.drills.installation import Property, Violation
+from tests.campaigns.drills.shop import GROUP, Shop
 from tests.support.managed_sites import ManagedSite
 
 

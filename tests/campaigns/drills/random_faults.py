@@ -29,11 +29,11 @@ from target.backup.data_path.transfer import download
 from target.backup.data_path.transport import SILENCE_TIMEOUT_SECONDS, VaultClient
 from target.backup.model.protocol import LIST, ListRequest, RecoveryPoint
 from target.catalog.periods import DAY_SECONDS
-from tests.campaigns.drills.installation import BACKUP_SECONDS, GROUP, Administrator
+from tests.campaigns.drills.advice import recover, run_confirmed, take_over
+from tests.campaigns.drills.installation import INTERVAL_SECONDS, Kind, Property, Violation
 from tests.campaigns.drills.machines import SimulatedShop
+from tests.campaigns.drills.shop import BACKUP_SECONDS, GROUP, Administrator
 from tests.campaigns.drills.stores import Store
-from tests.matrix.advice import recover, run_confirmed, take_over
-from tests.matrix.installation import INTERVAL_SECONDS, Kind, Property, Violation
 from tests.simulation.event_loop import Process
 from tests.simulation.management.cell import CellFailed, Lab
 from tests.simulation.management.world import MACHINES, START_SECONDS, VAULT, Backup, World
@@ -302,7 +302,7 @@ class _Run:
 async def _set_up(kind: Kind, world: World) -> Backup:
     token = await world.start_vault()
     for volume in _VOLUMES:
-        await world.must(f"volume add {volume} {_FIRST_SIZE_BYTES} {kind.options} --group {GROUP}")
+        await world.must(f"volume add {volume} {_FIRST_SIZE_BYTES} {kind.value} --group {GROUP}")
     await world.must(f"host add {Host('node').iqn} --volume db log --no-chap")
     await world.must(f"snapshot schedule {GROUP} --every 1h --keep 24")
     await world.must(f"backup add {GROUP} {token} --every 5min")

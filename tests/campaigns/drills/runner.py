@@ -16,11 +16,13 @@ from typing import TypeVar
 from unittest.mock import patch
 
 from target.testing.harness import processes
-from tests.campaigns.drills.drill import Drill, Result, list_drills, run_with_processes, simulate
+from tests.campaigns.drills.cli_threads import cli_in_threads
+from tests.campaigns.drills.drill import Drill, list_drills, simulate
+from tests.campaigns.drills.installation import Result
 from tests.campaigns.drills.random_faults import simulate_seed
+from tests.campaigns.drills.reporting import format_violations
+from tests.campaigns.drills.store_faults.drill import StoreDrill
 from tests.campaigns.drills.stores import Rbd
-from tests.matrix.cli_threads import cli_in_threads
-from tests.matrix.reporting import format_violations
 from tests.support.fork_server import ForkServer
 from tests.system.ceph.small_ceph import small_ceph
 
@@ -101,18 +103,18 @@ def _running_ceph() -> Iterator[None]:
         yield
 
 
-def run_process_drills(drills: list[Drill], jobs: int) -> list[str]:
-    async def run(drill: Drill, slots: asyncio.Semaphore) -> str:
+def run_process_drills(drills: list[Drill | StoreDrill], jobs: int) -> list[str]:
+    async def run(drill: Drill | StoreDrill, slots: asyncio.Semaphore) -> str:
         async with slots:
             directory = Path(mkdtemp(prefix="drill-"))
-            return _report(str(drill), directory, await run_with_processes(drill, directory))
+            return _report(str(drill), directory, await drill.run_with_processes(directory))
 
     async def run_all() -> list[str]:
         slots = asyncio.Semaphore(_CONCURRENT_DRILLS_PER_JOB * jobs)
         return await asyncio.gather(*(run(drill, slots) for drill in drills))
 
     with contextlib.ExitStack() as cleanup:
-        if any(drill.store is Rbd for drill in drills):
+        if any(drill.needs_ceph for drill in drills):
             cleanup.enter_context(_running_ceph())
         processes.spawn = cleanup.enter_context(contextlib.closing(ForkServer())).spawn
         cleanup.enter_context(cli_in_threads())

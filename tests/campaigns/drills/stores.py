@@ -6,8 +6,8 @@ import shutil
 from pathlib import Path
 from typing import ClassVar
 
-from tests.matrix.disks import attach_device, write_device
-from tests.matrix.installation import MatrixSetup
+from tests.campaigns.drills.disks import attach_device, write_device
+from tests.campaigns.drills.installation import Installation
 from tests.simulation.management.state_disk import FileImage
 from tests.support.hosts import VOLUME_BYTES
 from tests.system.ceph.small_ceph import SmallCeph
@@ -20,7 +20,7 @@ class Store:
     block_bytes = 512
     needs_root = False
 
-    def __init__(self, installation: MatrixSetup) -> None:
+    def __init__(self, installation: Installation) -> None:
         self._installation = installation
         self._copies: dict[str, FileImage] = {}
 

@@ -10,7 +10,8 @@ from tests.campaigns.drills.disasters import DISASTERS
 from tests.campaigns.drills.drill import list_drills
 from tests.campaigns.drills.harmless_events import HARMLESS_EVENTS
 from tests.campaigns.drills.mutants import MUTANTS
-from tests.matrix.mutants import Mutant
+from tests.campaigns.drills.mutation import Mutant
+from tests.campaigns.drills.store_faults.drill import list_store_drills
 
 QUICK_SAMPLE = (
     "disk-returns-empty/one-site/file/late",
@@ -28,6 +29,14 @@ ROOT_SAMPLE = (
     "vault-full/one-site/file/late",
     "harmless-new-host-name/one-site/block-device/at-once",
 )
+STORE_SAMPLE = (
+    "store-full/volume-erase/berlin",
+    "store-full/snapshot-delete-oldest/berlin",
+    "store-full/snapshot-restore-oldest/berlin",
+    "store-hung/volume-grow/berlin",
+    "store-hung/snapshot-delete-oldest/berlin",
+    "store-hung/snapshot-restore-newest/paris",
+)
 _DEADLINE_SECONDS = 600.0
 
 
@@ -40,9 +49,11 @@ async def run(*arguments: str) -> str:
 
 
 def test_names_of_drills_are_unique_and_include_the_samples() -> None:
-    names = [str(drill) for drill in list_drills()]
+    names = [str(drill) for drill in (*list_drills(), *list_store_drills())]
     assert len(names) == len(set(names))
-    assert {*QUICK_SAMPLE, *HARMLESS_SAMPLE, *ROOT_SAMPLE, *(each.cell for each in MUTANTS)} <= set(names)
+    assert {*QUICK_SAMPLE, *HARMLESS_SAMPLE, *ROOT_SAMPLE, *STORE_SAMPLE, *(each.drill for each in MUTANTS)} <= set(
+        names
+    )
 
 
 def test_each_disaster_has_a_drill() -> None:
@@ -52,6 +63,15 @@ def test_each_disaster_has_a_drill() -> None:
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_mutant_matches_the_source(mutant: Mutant) -> None:
     assert (ROOT / mutant.file).read_text().count(mutant.original) == 1
+
+
+def test_mutant_is_caught_only_by_its_violation_and_without_a_crash() -> None:
+    mutant = MUTANTS[0]._replace(violation="NO_LOSS: db has changed")
+    expected = "FAILED drill\n    3 NO_LOSS: db has changed\n"
+
+    assert mutant.is_caught_in(expected)
+    assert not mutant.is_caught_in("FAILED drill\n    5 RECOVERS: berlin is not healthy\n")
+    assert not mutant.is_caught_in(expected + "    1 ENDS: berlin.log has a traceback\n")
 
 
 async def test_quick_sample_recovers_the_best_copy() -> None:
@@ -73,6 +93,12 @@ async def test_sample_that_needs_root_recovers_the_best_copy(
 ) -> None:
     require_tool("losetup")
     done = await run_to_end([str(ROOT / "scripts" / "verify"), "drills", *ROOT_SAMPLE], _DEADLINE_SECONDS)
+    assert done.status == 0, done.output + done.error
+
+
+async def test_commands_on_a_full_or_hung_store_end_and_lose_nothing(require_root, require_tool):
+    require_tool("bindfs")
+    done = await run_to_end([str(ROOT / "scripts" / "verify"), "drills", *STORE_SAMPLE], _DEADLINE_SECONDS)
     assert done.status == 0, done.output + done.error
 
 

@@ -1,4 +1,4 @@
-"""Backups of a group under the failures and changes that the command matrix, with its single volume, cannot show."""
+"""Backups of a group of volumes under failures and changes."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -160,7 +160,14 @@ INVOCATIONS = (
     Invocation("cci-takeover", "cci horctakeover log", site="paris", success=1),
 )
 
-_NEEDS_FAULT = "it runs only after a failure, which the command matrix provides"
+READ_ONLY_COMMANDS = {
+    *("health", "status", "events", "pair wait", "volume list", "host list", "snapshot list", "site list", "job list"),
+    *("config show", "cci pairdisplay", "cci pairvolchk", "cci paircurchk", "cci pairevtwait"),
+    "backup list",
+}
+"""The commands that log in to an array, but need no invocation."""
+
+_NEEDS_FAULT = "it runs only after a failure"
 _NOT_STORED = "it stores nothing"
 NOT_INTERRUPTED = {
     "witness set": "it needs the HTTP of a real witness",

@@ -7,9 +7,8 @@ import pytest
 from target.cli.table import load_commands
 from target.command_line.client import ApiCommand
 from target.testing.harness.processes import run_to_end
-from tests.matrix.commands import READ_ONLY_COMMANDS
 from tests.simulation.management.contract import ACTIONS, CHECKED
-from tests.simulation.management.invocations import NOT_INTERRUPTED
+from tests.simulation.management.invocations import NOT_INTERRUPTED, READ_ONLY_COMMANDS
 
 SAMPLE = ("add", "remove", "host-add", "snapshot-delete", "schedule", "reload")
 

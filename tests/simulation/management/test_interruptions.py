@@ -6,8 +6,7 @@ import pytest
 
 from target.cli.table import load_commands
 from target.command_line.client import ConnectedCommand
-from tests.matrix.commands import READ_ONLY_COMMANDS
-from tests.simulation.management.invocations import INVOCATIONS, NOT_INTERRUPTED
+from tests.simulation.management.invocations import INVOCATIONS, NOT_INTERRUPTED, READ_ONLY_COMMANDS
 from tests.simulation.management.mutants import MUTANTS
 from tests.simulation.management.sweep import CellResult, Selection, Verdict, sweep
 from tests.support.managed_sites import run_module

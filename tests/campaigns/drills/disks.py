@@ -4,16 +4,17 @@ import os
 import subprocess
 from pathlib import Path
 
-from tests.matrix.installation import MatrixSetup, run_tool
+from tests.campaigns.drills.installation import Installation
+from tests.support.client_tools import run_tool
 from tests.support.hosts import VOLUME_BYTES
 
-SMALL_DISK_BYTES = 32 << 20
+_SMALL_DISK_BYTES = 32 << 20
 
 
-async def mount_small_disk(installation: MatrixSetup, disk: Path) -> None:
+async def mount_small_disk(installation: Installation, disk: Path) -> None:
     image = disk.with_suffix(".ext4")
     disk.mkdir()
-    await run_tool("mkfs.ext4", "-q", "-m", "0", "-b", "4096", "-J", "size=4", image, f"{SMALL_DISK_BYTES >> 10}k")
+    await run_tool("mkfs.ext4", "-q", "-m", "0", "-b", "4096", "-J", "size=4", image, f"{_SMALL_DISK_BYTES >> 10}k")
     await run_tool("mount", "-o", "loop", image, disk)
     installation.cleanup.push_async_callback(run_tool, "umount", "--lazy", disk)
 
@@ -34,7 +35,7 @@ async def fill_file_system(disk: Path, free_bytes: int) -> None:
         os.fsync(ballast.fileno())
 
 
-def attach_device(installation: MatrixSetup, link: Path) -> None:
+def attach_device(installation: Installation, link: Path) -> None:
     """Make ``link`` a symbolic link to an empty loop device, which has no UUID."""
     backing = installation.directory / f"{link.name}.backing"
     backing.write_bytes(bytes(VOLUME_BYTES))

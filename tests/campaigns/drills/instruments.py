@@ -1,6 +1,6 @@
 """``pairvol`` with a wall clock that a test can advance, and with a block that it can make unreadable.
 
-``python -m tests.matrix.instruments serve --state-dir DIRECTORY/SITE`` follows ``Instruments(DIRECTORY)``.
+``python -m tests.campaigns.drills.instruments serve --state-dir DIRECTORY/SITE`` follows ``Instruments(DIRECTORY)``.
 """
 
 import errno

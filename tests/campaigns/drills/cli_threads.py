@@ -1,4 +1,4 @@
-"""Runs ``pairvol`` in threads. A cell runs it 25 times, and processes would cost more than both arrays together."""
+"""Runs ``pairvol`` in threads. A drill runs it 25 times, and processes would cost more than both arrays together."""
 
 import asyncio
 import contextlib

@@ -13,10 +13,9 @@ from typing import Any
 from target.cli.table import load_commands
 from target.command_line.syntax import Syntax
 from target.testing.harness.processes import ProcessResult
-from tests.matrix.installation import MatrixSetup, Property, Violation
+from tests.campaigns.drills.installation import Installation, Property, Violation
 from tests.support.managed_sites import ManagedSite
 
-_TAKEOVER_SUCCESSES = (0, 1, 2, 4)
 _CONFIRMATIONS = ("--accept", "--force", "--overwrite", "--incomplete", "--takeover")
 _SELF_HEALING_SECONDS = 2.0
 """Time for which the findings must stay the same before the operator follows their advice."""
@@ -37,7 +36,7 @@ def has_option(line: str, flag: str) -> bool:
 def is_success(line: str, done: ProcessResult) -> bool:
     if line.startswith("volume accept"):  # 1 means that the store is accepted, but its replica needs a resync
         return done.status in (0, 1)
-    return done.status in (_TAKEOVER_SUCCESSES if line.startswith("cci horctakeover") else (0,))
+    return done.status == 0
 
 
 def find_confirmation(line: str, refusal: str) -> str:
@@ -48,12 +47,10 @@ def find_confirmation(line: str, refusal: str) -> str:
     return next((each for each in _CONFIRMATIONS if each in text and each not in line and has_option(line, each)), "")
 
 
-async def run_confirmed(installation: MatrixSetup, site: ManagedSite, line: str, warning: str = "") -> ProcessResult:
+async def run_confirmed(installation: Installation, site: ManagedSite, line: str, warning: str = "") -> ProcessResult:
     """Run ``line``, and repeat it with each confirmation that a refusal advises. ``warning`` came with the line."""
     while True:
-        words = line.split()
-        is_prompted = line.startswith("cci horctakeover") and "--force" in words
-        done = await installation.cli(site, f"{line} --yes-i-know {words[2]}" if is_prompted else line)
+        done = await installation.cli(site, line)
         if is_success(line, done) or not (option := find_confirmation(line, done.error)):
             break
         line = f"{line} {option}"
@@ -70,7 +67,7 @@ class _Advice:
     command: str
 
 
-def _holds(installation: MatrixSetup, condition: str, is_only_choice: bool, lost_site: str) -> bool:
+def _holds(installation: Installation, condition: str, is_only_choice: bool, lost_site: str) -> bool:
     """Return True if the operator knows that ``condition`` is true. An unknown "If" is false."""
     if source := re.search(r"keep the data of (\w+)", condition):
         return is_only_choice or source[1] == installation.good_site
@@ -89,11 +86,11 @@ def _holds(installation: MatrixSetup, condition: str, is_only_choice: bool, lost
     )
 
 
-def _list_advice(installation: MatrixSetup, site: str, finding: dict[str, Any], lost_site: str) -> Iterator[_Advice]:
+def _list_advice(installation: Installation, site: str, finding: dict[str, Any], lost_site: str) -> Iterator[_Advice]:
     sources = [fix for fix in finding["fixes"] if "keep the data of" in fix["condition"]]
     for fix in finding["fixes"]:
         condition = fix["condition"]
-        # The matrix's hosts attach their volumes without the setup script.
+        # The hosts of a drill attach their volumes without the setup script.
         command = re.sub(r"^\((pairvol .*) --script .*", r"\1", fix["command"])
         holds = installation.judge_advice(condition, command)
         if holds is None:
@@ -104,10 +101,10 @@ def _list_advice(installation: MatrixSetup, site: str, finding: dict[str, Any], 
             yield _Advice(where, condition, command)
 
 
-async def _check_confirmations(installation: MatrixSetup, advice: _Advice) -> None:
+async def _check_confirmations(installation: Installation, advice: _Advice) -> None:
     """Raise Violation if the advice accepts a loss that its plan lacks, or could discard data at a later time."""
     line = advice.command.partition(" && ")[0].removeprefix("pairvol ")  # the later commands have no plan yet
-    if "--force" in line and not line.startswith("cci"):
+    if "--force" in line:
         raise Violation(Property.RECOVERS, f"`{line}` accepts every loss")
     if "--accept data:" in advice.command and "--advice" not in line:
         raise Violation(Property.RECOVERS, f"`{line}` is not bound to an epoch")
@@ -121,7 +118,7 @@ async def _check_confirmations(installation: MatrixSetup, advice: _Advice) -> No
             raise Violation(Property.RECOVERS, f"`{line}` accepts more than its losses, {sorted(planned)}")
 
 
-async def _follow(installation: MatrixSetup, advice: _Advice) -> str:
+async def _follow(installation: Installation, advice: _Advice) -> str:
     """Run the advised commands. Return "", or the refusal."""
     if advice.condition:  # and not the operator's own, interrupted command
         await _check_confirmations(installation, advice)
@@ -133,7 +130,7 @@ async def _follow(installation: MatrixSetup, advice: _Advice) -> str:
     return ""
 
 
-async def take_over(installation: MatrixSetup, here: ManagedSite, lost_site: str) -> None:
+async def take_over(installation: Installation, here: ManagedSite, lost_site: str) -> None:
     """Run the takeovers that health advises at ``here`` for the case that ``lost_site`` is certainly off."""
     for finding in (await installation.query(here, "health"))["findings"]:
         for advice in _list_advice(installation, here.site, finding, lost_site):
@@ -141,7 +138,7 @@ async def take_over(installation: MatrixSetup, here: ManagedSite, lost_site: str
                 await _follow(installation, advice)
 
 
-async def recover(installation: MatrixSetup, interrupted: str) -> None:
+async def recover(installation: Installation, interrupted: str) -> None:
     """Follow the advice of the sites until only inevitable findings are left. Raises Violation if others stay.
 
     ``interrupted`` is a failed command line, which the operator repeats if a finding says so.
@@ -181,7 +178,7 @@ def _describe(site: str, finding: dict[str, Any]) -> str:
     return "; ".join((f"[{site}] {finding['subject']}: {finding['text']}", finding["detail"], *fixes))
 
 
-async def _list_findings(installation: MatrixSetup) -> list[tuple[str, Any]]:
+async def _list_findings(installation: Installation) -> list[tuple[str, Any]]:
     """Let the hosts log in again and rescan, and return each finding with the site that reports it."""
     findings = []
     for site in installation.running_sites:
@@ -189,10 +186,5 @@ async def _list_findings(installation: MatrixSetup) -> list[tuple[str, Any]]:
             await volume.host.find_path(site, volume.lun)
     for site in installation.monitored_sites:
         health = await installation.query(site, "health")
-        findings += [(site.site, each) for each in health["findings"] if not _concerns_reserve(each)]
+        findings += [(site.site, each) for each in health["findings"]]
     return findings
-
-
-def _concerns_reserve(finding: dict[str, Any]) -> bool:
-    """Return True if only a host can repair ``finding``, for its RESERVE. The matrix's hosts run no cluster or shim."""
-    return finding["kind"] == "shim_missing" or any("sg_persist" in fix["command"] for fix in finding["fixes"])
