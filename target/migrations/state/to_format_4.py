@@ -1,4 +1,4 @@
-"""The migration of a state directory from format 2 to format 4, whose records are plain JSON objects.
+"""The migration of a state directory from format 2 to format 4, whose records are plain JSON objects. [IO]
 
 Format 2 had positional lists, JSON inside strings, enums by name and bytes in hexadecimal.
 """
@@ -8,6 +8,7 @@ from base64 import b64encode
 from typing import Any
 
 from target.migrations.state.conversion import JsonObject, StateConversion, rename_keys
+from target.migrations.state.first_catalog import create_catalog
 
 _PAIR_STATES = ("SMPL", "COPY", "PAIR", "PSUS", "PSUE")
 _SIDES = ("NONE", "P_VOL", "S_VOL")
@@ -26,6 +27,8 @@ DROP TABLE file_stat;
 
 
 def convert(state: StateConversion) -> None:
+    """Raise UserError if a drop-in cannot be converted."""
+    create_catalog(state)
     if not state.has_table("array"):  # it has never started
         return
 

@@ -1,4 +1,4 @@
-"""The migration of a state directory from format 4 to format 7, that of release 0.2.0."""
+"""The migration of a state directory from format 4 to format 7, that of release 0.2.0. [IO]"""
 
 import json
 from collections import defaultdict
@@ -6,6 +6,7 @@ from collections import defaultdict
 from storage_model.protocol.pair_cdb import is_host_name
 from target.migrations.state.conversion import JsonObject, StateConversion, encode, rename_keys
 from target.migrations.state.identity import replace_identity
+from target.migrations.state.site_record import replace_drop_ins
 
 _NEVER = 1
 _SMPL = 0
@@ -17,7 +18,8 @@ CREATE TABLE IF NOT EXISTS volume_stamp (volume_id TEXT PRIMARY KEY, stamp INTEG
 
 
 def convert(state: StateConversion) -> None:
-    """Raise UserError if a part of the installation is out of reach."""
+    """Raise UserError if a part of the installation is out of reach, or if a drop-in cannot be converted."""
+    replace_drop_ins(state)
     if not state.has_table("array"):  # it has never started
         return
 
