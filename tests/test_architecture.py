@@ -90,11 +90,6 @@ def test_paths_of_stores_are_reached_only_through_access_store() -> None:
     assert_none(list(find_unguarded_calls(package_sources())))
 
 
-@pytest.mark.parametrize("package", rules.PACKAGES)
-def test_no_import_cycle(package: str) -> None:
-    assert_none(list(rules.no_import_cycle(source for source in package_sources() if source.package == package)))
-
-
 def test_tests_have_no_fixed_sleeps() -> None:
     """Packages that are standalone programs are exempt, because their clock is virtual or their pacing deliberate."""
     programs = tuple(f"tests/{package}/" for package in ("model_check", "simulation", "campaigns/fuzz"))

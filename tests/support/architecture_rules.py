@@ -1,8 +1,8 @@
-"""The architecture rules, as functions from source text to violations.
+"""The architecture rules for single files, as functions from source text to violations.
 
 ``tests/test_architecture.py`` applies them to this repository, and
 ``tests/unit/tests/support/test_architecture_rules.py`` shows that each can fail. Each violation message includes the
-fix.
+fix. The rules for imports between packages and folders are the contracts in ``pyproject.toml``.
 
 A file in the three packages declares its kind at the end of the first line of its module docstring: ``[IO]``, ``[C]``
 for coroutines, or no tag for pure.
@@ -15,19 +15,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from functools import cached_property
-from graphlib import CycleError, TopologicalSorter
 from pathlib import PurePosixPath
 
 PACKAGES = ("storage_model", "target", "initiator_shim")
 FIXTURES = ("target/testing/",)
-INITIATOR_USERS = (
-    *FIXTURES,
-    "target/cli/",
-    "target/command_line/",
-    "target/demo/",
-    "target/health/cli/",
-    "target/emulator/cli/",
-)
 MAX_FUNCTION_LINES = 70
 LONG_FILE_LINES = 1000
 
@@ -188,29 +179,7 @@ def _dotted_name(node: ast.AST) -> str:
     return node.id if isinstance(node, ast.Name) else "?"
 
 
-# Imports between packages
-
-
-def packages_are_separate(source: SourceFile) -> Iterator[Violation]:
-    """Check that ``target`` and ``initiator_shim`` never import each other, and ``storage_model`` imports neither.
-
-    None of them may import tests or scripts. ``target.testing`` may import the shim, because its fixtures need an
-    initiator.
-    """
-    forbidden = {
-        "storage_model": {"target", "initiator_shim", "tests", "scripts"},
-        "target": {"initiator_shim", "tests", "scripts"},
-        "initiator_shim": {"target", "tests", "scripts"},
-    }
-    for imported in source.imports:
-        if source.path.startswith(INITIATOR_USERS) and imported.top == "initiator_shim":
-            continue
-        if imported.top in forbidden.get(source.package, ()):
-            yield source.violation(
-                imported.line,
-                f"{source.package} must not import {imported.module}. Move shared definitions (layouts, CDBs, "
-                "frames) to storage_model, or pass the object in as an argument.",
-            )
+# Imports of single files
 
 
 def no_imports_of_tests(source: SourceFile) -> Iterator[Violation]:
@@ -282,22 +251,6 @@ def only_io_imports_process(source: SourceFile) -> Iterator[Violation]:
 
 def _is_within(module: str, package: str) -> bool:
     return module == package or module.startswith(package + ".")
-
-
-def no_import_cycle(sources: Iterable[SourceFile]) -> Iterator[Violation]:
-    """Check that the files have no import cycle, including imports under ``TYPE_CHECKING``."""
-    files = {source.module: source for source in sources}
-    imports = {
-        module: {name for imported in source.imports for name in imported.candidates if name in files} - {module}
-        for module, source in files.items()
-    }
-    try:
-        TopologicalSorter(imports).prepare()
-    except CycleError as error:
-        cycle = error.args[1][::-1]
-        yield files[cycle[0]].violation(
-            1, f"{' imports '.join(cycle)}: move the shared code to a lower-level file, or declare a Protocol."
-        )
 
 
 # Restrictions on pure and [C] files
@@ -642,7 +595,6 @@ def folders_mirror_the_source(paths: Sequence[str]) -> Iterator[Violation]:
 Rule = Callable[[SourceFile], Iterator[Violation]]
 
 PACKAGE_RULES: tuple[Rule, ...] = (
-    packages_are_separate,
     storage_model_is_self_contained,
     only_io_imports_process,
     imports_fit_the_kind,

@@ -33,40 +33,6 @@ def test_file_kind_is_the_tag_that_ends_the_first_docstring_line(text: str, kind
     assert SourceFile("target/a.py", text).kind is kind
 
 
-@pytest.mark.parametrize(
-    ("path", "statement"),
-    [
-        ("target/array.py", "import initiator_shim"),
-        ("target/array.py", "from initiator_shim.relay.relay import Relay"),
-        ("target/scsi/deep.py", "def f():\n    import initiator_shim.relay.relay"),
-        ("target/array.py", "if TYPE_CHECKING:\n    import initiator_shim"),
-        ("target/array.py", "from tests import eventually"),
-        ("initiator_shim/relay/relay.py", "from target.scsi.unit.task import Status"),
-        ("storage_model/pair/record.py", "from target.scsi import task"),
-        ("storage_model/pair/record.py", "import initiator_shim.relay.relay as relay"),
-        ("target/testing/array.py", "from tests import eventually"),
-    ],
-)
-def test_forbidden_cross_package_import_is_reported(path: str, statement: str) -> None:
-    (message,) = messages(rules.packages_are_separate, path, PURE + statement)
-    assert message.startswith(f"{path}:{1 + statement.count(chr(10)) + 1}: ")
-    assert "must not import" in message
-
-
-@pytest.mark.parametrize(
-    ("path", "statement"),
-    [
-        ("target/array.py", "from storage_model.volume import Volume"),
-        ("initiator_shim/relay/relay.py", "import storage_model.protocol.pair_cdb"),
-        ("target/array.py", "from target.scsi import task"),
-        ("tests/unit/test_a.py", "import target\nimport initiator_shim"),
-        ("target/testing/array.py", "from initiator_shim.device import Device"),
-    ],
-)
-def test_allowed_cross_package_import_passes(path: str, statement: str) -> None:
-    assert messages(rules.packages_are_separate, path, PURE + statement) == []
-
-
 def test_relative_imports_are_resolved() -> None:
     nested = SourceFile("target/scsi/a.py", "from ..iscsi import portal\nfrom . import task\n")
     assert [imported.candidates[-1] for imported in nested.imports] == ["target.iscsi.portal", "target.scsi.task"]
@@ -233,15 +199,6 @@ def test_io_files_and_annotations_may_import_io() -> None:
     for_types = PURE + "if TYPE_CHECKING:\n    " + statement
     assert not list(rules.only_io_imports_io(SourceFile("target/a.py", for_types), kinds))
     assert not list(rules.only_io_imports_io(SourceFile("target/a.py", PURE + "from target.scsi import task"), kinds))
-
-
-def test_import_cycle_is_reported() -> None:
-    portal = SourceFile("target/portal.py", "from target.serving import Serving\n")
-    guarded = "if TYPE_CHECKING:\n    from target import portal\n"
-    (violation,) = rules.no_import_cycle([portal, SourceFile("target/serving.py", guarded)])
-    assert " imports target.portal" in violation.message
-    assert " imports target.serving" in violation.message
-    assert not list(rules.no_import_cycle([portal, SourceFile("target/serving.py", "from target import portals\n")]))
 
 
 PROTOCOL = '''
