@@ -2,8 +2,8 @@
 
 After login the relay ignores almost all traffic. The scanner therefore reads 33 bytes of each Basic Header Segment and
 skips the rest of the PDU, which need not have arrived yet. The bytes between two intercepted PDUs are forwarded as one
-slice, without copying, reassembly or re-encoding. Parsing and rebuilding every PDU cost 29 µs per 4 KiB command,
-mostly in object creation and copies.
+slice, without copying, reassembly or re-encoding. Parsing and rebuilding every PDU would spend most of the
+relay's time on object creation and copies.
 
 Digests pass end to end with the bytes that they cover, so the receiver also detects corruption on this machine. Only
 the digests of intercepted PDUs are checked here.
@@ -123,7 +123,7 @@ class PduScanner:
     def _scan(self, data: memoryview, position: int, passed: list[Buffer]) -> tuple[int, RawPdu | None]:
         """Step from header to header until a PDU must be intercepted. Arguments and result are those of ``advance``.
 
-        This is the hot path (0.4 µs per PDU), so attributes are cached in local variables.
+        This is the hot path, so attributes are cached in local variables.
         """
         if self._bytes_to_capture:
             return self._capture(data, position)

@@ -61,7 +61,7 @@ def _list_groups(path: DiskPath) -> dict[str, dict[str, int]]:
     """Return the LUNs of each group, by the names of the group and the volume."""
     report = path.execute(_REPORT_PAIR_NAMES, data_in_length=_NAMES_BYTES)
 
-    # A failover runs this twice, and importing ``storage_model.formats`` would make each start 60 % slower.
+    # A failover runs this twice, and importing ``storage_model.formats`` would slow down each start.
     groups: dict[str, dict[str, int]] = {}
     try:
         for lun, name, group in json.loads(report.partition(b"\0")[0]):

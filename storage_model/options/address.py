@@ -154,7 +154,7 @@ def peer_address(host: str) -> IPv4Address | IPv6Address | None:
     return address
 
 
-@lru_cache(maxsize=1024)  # called several times per connection; parsing an address takes 5 µs
+@lru_cache(maxsize=1024)  # called several times per connection, and parsing an address is slow
 def address_group(host: str) -> str:
     """Return the key for per-client limits: the IPv4 address, or the /64 prefix of an IPv6 address."""
     address = peer_address(host)

@@ -1,8 +1,8 @@
 """The PDUs for session and task management (RFC 7143 §11).
 
 Rare PDUs use their ``construct`` layout as the codec. Login, text and logout PDUs use ``struct``, because a thousand
-hosts may log in at once after a power failure and the layouts took a third of the CPU time of a login. ``iscsi_pdu``
-defines the command and data PDUs and re-exports the classes of this module.
+hosts may log in at once after a power failure and the layouts are slow. ``iscsi_pdu`` defines the command and data
+PDUs and re-exports the classes of this module.
 """
 
 from struct import Struct

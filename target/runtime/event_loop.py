@@ -16,14 +16,11 @@ log = logging.getLogger("pairvol.array")
 BUSY_POLL_SECONDS: Final = 50e-6
 """How long the loop polls for the next event before it blocks.
 
-On a virtual machine, sleeping and waking up adds about 100 µs of latency and costs more CPU time than polling. With
-polling, 4 KiB reads at queue depth 1 took half the time and 0.8 times the array's CPU time.
+On a virtual machine, sleeping and waking up dominates the latency at queue depth 1, and costs more CPU time than
+polling.
 """
 LONG_BUSY_POLL_SECONDS: Final = 200e-6
-"""The busy-poll time after a short sleep. It covers a round trip to the peer array.
-
-With it, mirrored 4 KiB writes at queue depth 1 took half the time.
-"""
+"""The busy-poll time after a short sleep. It covers a round trip to the peer array, as for a mirrored write."""
 _SHORT_SLEEP_SECONDS: Final = 2 * LONG_BUSY_POLL_SECONDS  # includes the overhead of sleeping and waking up
 _PREEMPTED_SECONDS: Final = 500e-6
 _MAX_CREDIT: Final = 16

@@ -1,7 +1,7 @@
 """An asyncio event loop with a cheaper iteration. [IO]
 
 A replicated write and its flush take ten iterations at the two arrays. asyncio makes a dozen Python calls for each of
-them, and six for each ``call_soon``; that was a quarter of the operation's Python time. This loop has the same
+them, and six for each ``call_soon``, a large part of the operation's Python time. This loop has the same
 semantics, but reads epoll's events directly and has no debug mode.
 
 It uses private names of asyncio, and ``handoff_check`` decides whether this interpreter can run it.

@@ -1,8 +1,8 @@
 """Tuning of glibc's malloc and Python's garbage collector for large, short-lived I/O buffers. [IO]
 
 Every 256 KiB read or write needs a buffer. By default, glibc maps, zero-fills and unmaps most of them each time, which
-took a fifth of an array's CPU time. Instead, freed memory is retained for reuse and returned to the system
-periodically. Other C libraries are not tuned.
+is expensive. Instead, freed memory is retained for reuse and returned to the system periodically.
+Other C libraries are not tuned.
 """
 
 import asyncio
@@ -28,8 +28,8 @@ _MAX_RECLAIM_CPU_SHARE = 0.002
 _GC_GEN0_THRESHOLD = 5_000
 """The net number of allocations that triggers a generation-0 garbage collection.
 
-With the default of 700, a few dozen commands waiting for the peer trigger collections constantly, which took a fifth of
-the time of a mirrored write. A higher value would retain too much memory: each rejected TLS connection leaves a
+With the default of 700, a few dozen commands waiting for the peer trigger collections constantly, which slows down
+mirrored writes. A higher value would retain too much memory: each rejected TLS connection leaves a
 reference cycle of 50 objects and 256 KiB.
 """
 

@@ -3,8 +3,8 @@
 All users of one disk share a pool, so the number of threads does not grow with the number of volumes, and a hung disk
 occupies only its own threads. Each user has a limit within the pool, and users with more work take turns.
 
-``ThreadPoolExecutor`` with ``run_in_executor`` needs a condition and two futures per call. With 32 concurrent calls it
-costs 27 µs of CPU time per call, and this pool 7 µs. With one call at a time, the costs are 74 and 34 µs.
+``ThreadPoolExecutor`` with ``run_in_executor`` needs a condition and two futures per call. It therefore costs several
+times as much CPU time as this pool.
 """
 
 import asyncio

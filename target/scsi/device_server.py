@@ -63,7 +63,7 @@ _IN_TRANSITION = AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_ASYMMETRIC_ACCESS_STATE_TRA
 _READ_ROW, _WRITE_ROW = (row for row in COMMAND_ROWS if row.name in ("READ_16", "WRITE_16"))
 """The commands that stand for a fast-path batch in the admission check."""
 
-# Cached, because each access to an enum member costs a function call (0.1 µs) in Python 3.11.
+# Cached, because each access to an enum member costs a function call in Python 3.11.
 _GOOD = ScsiStatus.GOOD
 _SIMPLE = TaskAttribute.SIMPLE
 _TEST_UNIT_READY = OperationCode.TEST_UNIT_READY

@@ -63,7 +63,7 @@ _ATOMS = frozenset({int, float, str, bytes, bool, type(None)})
 _PLAIN = frozenset({"_atom", "_enum", "_buffer", "_tuple", "_set", "_value"})
 """Traversal methods for objects whose identity does not matter."""
 _VALUES: dict[Any, str] = {}
-"""Shared cache of the descriptions of deeply immutable values. Traversing them took a third of the time."""
+"""Shared cache of the descriptions of deeply immutable values, which are expensive to traverse."""
 _VALUES_MAX = 100_000
 
 

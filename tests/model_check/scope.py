@@ -239,7 +239,7 @@ class Scope:
         return replace(first, others=tuple(others))
 
 
-# Small scopes have no depth limit. The other depths were measured to give about 100,000 states each. A race between two
+# Small scopes have no depth limit. The other depths give about 100,000 states each. A race between two
 # sites is decided after 16 to 18 events, and faults during or after it need a few more.
 _WHOLE = (
     Scope("one-write", "the owner writes while suspended; the other host swaps", (0, 1),

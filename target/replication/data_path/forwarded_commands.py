@@ -237,7 +237,7 @@ class CommandForwarder:
         """Start the batch of writes in a FORWARD_WRITES frame. Raises RemoteProtocolError.
 
         The reply is sent when the last write completes, normally after this method has returned. Waiting in a task
-        would make a single write about 7 % slower.
+        would slow down a single write.
         """
         replica = self._replica
         unit = self._unit

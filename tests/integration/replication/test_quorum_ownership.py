@@ -223,7 +223,7 @@ async def test_withdraw_releases_the_losers_reservation(tmp_path: Path) -> None:
 
 
 async def test_claim_restores_a_reservation_released_by_a_late_withdraw(tmp_path: Path) -> None:
-    """A host that gets GOOD must hold the reservation. The model checker found a violation in scope ``failure``."""
+    """A host that gets GOOD must hold the reservation."""
     async with armed_quorum(tmp_path) as (arrays, host_a, _):
         other = await Host.join(arrays.a, "host-a2")
         assert await host_a.command(RESERVE_6) == 0

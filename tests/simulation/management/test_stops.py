@@ -5,17 +5,17 @@ import pytest
 from tests.simulation.management.sweep import Selection, Verdict, sweep
 
 REGRESSIONS = (
-    # QEMU's writes at paris were in flight during the handover.
+    # QEMU's writes at paris are in flight during the handover.
     "active-berlin-witness-calm-paris/lose-witness/1",
-    # Berlin won the tiebreak, and then exited.
+    # Berlin wins the tiebreak, and then exits.
     "active-berlin-witness-calm-multipath/cut-link/[123]",
     "quorum-berlin-witness-calm-multipath/cut-link/[123]",
     # Berlin must not answer its only host with NOT READY when paris has won.
     "active-berlin-witness-calm-berlin/cut-link/2",
-    # The group waited for its host until the container was killed.
+    # The group must not wait for its host until the container is killed.
     "passive-berlin-nowitness-resync-berlin/kill-berlin/1[12]",
     "passive-berlin-nowitness-return-multipath/kill-berlin/17",
-    # Berlin exited before it had noticed the death of paris, and so stranded the group.
+    # If berlin exited before it has noticed the death of paris, it would strand the group.
     "active-berlin-nowitness-calm-multipath/kill-paris/3",
     "active-berlin-witness-return-none/restart-paris/3",
 )

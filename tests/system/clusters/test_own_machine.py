@@ -69,7 +69,7 @@ async def test_stores_are_served_after_a_reboot(machine: Node) -> None:
 
 
 async def test_without_the_rules_health_names_each_holder_and_its_cure_works(machine: Node) -> None:
-    await machine.run(f"rm {HIDING_RULES}")  # as with 0.3.0
+    await machine.run(f"rm {HIDING_RULES}")
     report = " ".join((await reboot(machine)).split())
     assert all(each in report for each in ("volume group host-whole", "volume group host-part", "md RAID")), report
 

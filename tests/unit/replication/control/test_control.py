@@ -449,7 +449,7 @@ async def test_commit_that_cannot_be_saved_stays_in_doubt(pair: Pair) -> None:
 async def test_suspension_saved_only_after_reconnect_is_reported_to_peer(pair: Pair, winner: str) -> None:
     """The link fails while B saves a commit, and returns before B has saved the suspension.
 
-    The model checker found that B then reported a stale state, so that A stayed in PAIR or COPY while B was in PSUE.
+    If B then reported a stale state, A would stay in PAIR or COPY while B is in PSUE.
     """
     await pair.arm()
     b = pair.b
@@ -472,7 +472,7 @@ async def test_suspension_saved_only_after_reconnect_is_reported_to_peer(pair: P
 
 
 async def test_timed_out_withdrawal_takes_effect_later(pair: Pair) -> None:
-    """WITHDRAW always returns GOOD, so its timeout must not cancel the release (found by the model checker)."""
+    """WITHDRAW always returns GOOD, so its timeout must not cancel the release."""
     await pair.arm()
     await pair.a.claim()
     await pair.until(PairState.PAIR)
@@ -499,7 +499,7 @@ async def test_withdrawal_takes_effect_if_peer_is_already_suspended(pair: Pair) 
 
 
 async def test_doubt_after_failed_metadata_save_is_resolved_by_next_request(pair: Pair) -> None:
-    """The link stays up, so no reconnect would repeat the proposal (simulator seed 13)."""
+    """The link stays up, so no reconnect would repeat the proposal."""
     await pair.arm()
     pair.b.state_dir.running.clear()
     resyncing = asyncio.create_task(pair.a.do(PairVerb.RESYNC))
@@ -515,7 +515,7 @@ async def test_doubt_after_failed_metadata_save_is_resolved_by_next_request(pair
 
 
 async def test_failed_copy_suspends_pair_even_if_metadata_cannot_be_saved(pair: Pair) -> None:
-    """A pair left in COPY without a copy task would reject every resync until a restart (simulator seed 314)."""
+    """A pair left in COPY without a copy task would reject every resync until a restart."""
     await pair.arm()
     assert await pair.a.write(5, "only at A")
 
@@ -534,7 +534,7 @@ async def test_failed_copy_suspends_pair_even_if_metadata_cannot_be_saved(pair: 
 
 
 async def test_copy_whose_end_cannot_be_saved_suspends_the_pair(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A pair left in COPY without a copy task would reject every resync until a restart (simulator seed 1797)."""
+    """A pair left in COPY without a copy task would reject every resync until a restart."""
 
     async def fail(replica: Replica, epoch: int) -> bool:
         raise MediumFailure("full")
@@ -548,7 +548,7 @@ async def test_copy_whose_end_cannot_be_saved_suspends_the_pair(pair: Pair, monk
 
 
 async def test_read_at_p_vol_fails_while_swap_is_in_doubt(pair: Pair) -> None:
-    """B is already a standalone P-VOL with newer data, but A has not received the reply (simulator seed 30304)."""
+    """B is already a standalone P-VOL with newer data, but A has not received the reply."""
     await pair.mirror()
     await pair.a.do(PairVerb.SPLIT, s_vol_writable=True)
     await pair.until(PairState.PSUS)
@@ -565,7 +565,7 @@ async def test_read_at_p_vol_fails_while_swap_is_in_doubt(pair: Pair) -> None:
 
 
 async def test_read_at_former_p_vol_waits_until_swap_is_saved(pair: Pair) -> None:
-    """A has received the reply that makes B the P-VOL, but has not yet saved it (simulator seed 30304)."""
+    """A has received the reply that makes B the P-VOL, but has not yet saved it."""
     await pair.mirror()
     await pair.a.do(PairVerb.SPLIT, s_vol_writable=True)
     await pair.until(PairState.PSUS)

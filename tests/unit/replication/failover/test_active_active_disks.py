@@ -216,7 +216,7 @@ async def test_resync_to_full_disk_waits_until_space_is_available(bad: str) -> N
 
 
 async def test_end_of_earlier_resync_keeps_disk_failed_flag(pair: ActiveActive) -> None:
-    """In simulator seed 814101, the failing disk became the resync source and lost the only copy of some data."""
+    """Otherwise the failing disk could become the resync source, and the only copy of some data would be lost."""
     pair.a.control.group.start_auto_resync()
     await local_disk.handle_disk_error(pair.a.replica, MediumFailure("EIO"))
     await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the failover to B")

@@ -187,7 +187,7 @@ async def test_generation_that_cannot_be_saved_is_not_sent() -> None:
 
 
 async def test_slow_save_does_not_overwrite_a_newer_generation() -> None:
-    """Found by the simulator: the next handshake wrongly detected a rollback."""
+    """Otherwise the next handshake would wrongly detect a rollback."""
     a = Store()
     b = Store()
     async with linked(a, b) as (_, second, _):

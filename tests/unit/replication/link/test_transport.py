@@ -439,7 +439,7 @@ async def test_handler_that_fails_breaks_its_own_connection_only(caplog: pytest.
 
 
 async def test_disk_failure_in_a_handler_is_logged_without_a_traceback(caplog: pytest.LogCaptureFixture) -> None:
-    """A vote that cannot be saved on a full disk is not a bug. Found by the chaos test."""
+    """A vote that cannot be saved on a full disk is not a bug."""
     async with two_ends() as (a, b, _):
         with pytest.raises(LinkDown, match="disk failure while handling a request"):
             await a.transport.request(Frame(FrameType.PROPOSE, payload=b"full"))

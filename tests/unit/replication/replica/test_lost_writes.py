@@ -142,7 +142,7 @@ async def test_replica_that_lost_writes_is_failed_whichever_flush_detects_it(
 
 @pytest.mark.parametrize("bad", ["a", "b"])
 async def test_failed_flush_without_data_loss_suspends_pair_at_both_arrays(pair: LosingPair, bad: str) -> None:
-    """Without host writes, the peer would not detect the failure itself (simulator seed 3359095193)."""
+    """Without host writes, the peer would not detect the failure itself."""
     await pair.mirror()
     await pair.a.volume.flush()
     pair.volumes[bad].bad = True
@@ -229,7 +229,7 @@ async def test_forced_resync_from_failed_replica_is_accepted(pair: LosingPair) -
 
 @pytest.mark.parametrize("source", ["a", "b"])
 async def test_data_copied_from_failed_replica_is_rewritten_to_its_disk(pair: LosingPair, source: str) -> None:
-    """The data may come from a page cache that wrongly treats it as written (simulator seed 1126)."""
+    """The data may come from a page cache that wrongly treats it as written."""
     await pair.mirror()
     assert await pair.a.write(7, "acknowledged")
     volume = pair.volumes[source]
@@ -271,7 +271,7 @@ async def test_status_from_before_the_end_of_a_copy_does_not_fail_the_disk_again
 
 
 async def test_fetched_data_lost_by_new_p_vol_is_not_read_locally(pair: LosingPair) -> None:
-    """The former P-VOL has a flushed copy (simulator seed 1408)."""
+    """The former P-VOL has a flushed copy."""
     await pair.mirror()
     await pair.a.do(PairVerb.SPLIT)
     await pair.quiet()
@@ -289,7 +289,7 @@ async def test_fetched_data_lost_by_new_p_vol_is_not_read_locally(pair: LosingPa
 
 
 async def test_unforced_resync_from_replica_with_unannounced_loss_suspends_pair(pair: LosingPair) -> None:
-    """The S-VOL's array has detected the loss but not yet sent its status to the peer (simulator seed 1517)."""
+    """The S-VOL's array has detected the loss but not yet sent its status to the peer."""
     await pair.mirror()
     await pair.disconnect()
     await pair.connect()

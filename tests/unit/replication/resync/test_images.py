@@ -122,7 +122,7 @@ async def test_first_copy_takes_no_image_and_pair_releases_that_of_a_resync(site
 async def test_target_that_grows_during_the_creation_of_its_image_keeps_the_image(
     sites: Sites, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Found by the simulator: the resync ran without an image."""
+    """Otherwise the resync would run without an image."""
     chain = sites.b.snapshots.get_snapshots("data")
     volume = sites.b.members["data"].disk.volume
     prepare = chain.prepare
@@ -244,7 +244,7 @@ async def test_replica_that_is_taken_over_to_serve_hosts_leaves_the_image(sites:
 async def test_unfinished_copy_of_quorum_volume_rolls_back_all_data_volumes_or_none(
     monkeypatch: pytest.MonkeyPatch, is_whole_group: bool
 ) -> None:
-    """Found by the simulator: the takeover restored "log", but not "data", which the claim did not have to swap."""
+    """A takeover that restores "log" must also restore "data", which the claim does not have to swap."""
     run = CopyTask.run
 
     async def stall_quorum(task: CopyTask) -> bool:

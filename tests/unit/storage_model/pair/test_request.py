@@ -113,7 +113,7 @@ def test_deletion_of_an_owned_pair_must_be_forced() -> None:
 
 
 def test_deletion_while_the_p_vol_still_lacks_data_must_be_forced() -> None:
-    """Hosts of the P-VOL would read data from before the swap (simulation seed 5185)."""
+    """Hosts of the P-VOL would read data from before the swap."""
     assert refusal_of(record(COPY, source=Side.S_VOL), PairVerb.DELETE) is Refusal.COPYING
     assert refusal_of(record(PSUE, source=Side.S_VOL), PairVerb.DELETE) is Refusal.SUSPENDED_BY_ERROR
     assert next_of(record(COPY, source=Side.S_VOL), PairVerb.DELETE, force=True) == PairEpoch(8)
@@ -200,7 +200,7 @@ def test_either_replica_can_be_the_source_if_the_pair_was_in_sync() -> None:
 
 
 def test_pair_split_in_mid_copy_needs_force_to_promote_the_incomplete_s_vol() -> None:
-    """The S-VOL lacks the regions that were not copied, whatever was written to it since (simulation seed 5230)."""
+    """The S-VOL lacks the regions that were not copied, whatever was written to it since."""
     left = {"p_vol_written": True}  # a dirty bit can mean either not yet copied or written since
     for verb, serial in ((PairVerb.RECOVER, A), (PairVerb.SWAP_RECOVER, B)):
         assert refusal_of(record(), verb, serial, good_side=Side.S_VOL, **left) is Refusal.INCONSISTENT
