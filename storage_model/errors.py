@@ -10,10 +10,13 @@ import errno
 from collections.abc import Iterable, Sequence
 from enum import StrEnum, auto
 
+from storage_model.quoting import escape_controls, quote, shorten
 from storage_model.standards.scsi_sense_codes import format_sense
 
 MAX_LISTED_NAMES = 4
 _MAX_SUGGESTED_NAMES = 8
+_MAX_PROBLEM_LENGTH = 2000
+_KEPT_END_LENGTH = 300
 
 
 class PairvolError(Exception):
@@ -43,15 +46,21 @@ class UserError(PairvolError):
 
     ``problem`` names the option or key and the bad value. ``fix`` is an instruction, or "" if the problem states the
     valid input. The architecture rule ``errors_have_a_fix`` checks that. ``code`` defaults to that of the class.
+
+    Control characters are escaped. A problem that has a huge value loses its middle, unless it lists losses to confirm.
     """
 
     code = ErrorCode.REFUSED
 
     def __init__(self, problem: str, *, fix: str = "", code: ErrorCode | None = None) -> None:
-        super().__init__(f"{problem}; {fix}" if fix else problem)
-        self.problem = problem
-        self.fix = fix
         self.code = code or self.code
+        problem = escape_controls(problem)
+        if len(problem) > _MAX_PROBLEM_LENGTH and self.code is not ErrorCode.NEEDS_FORCE:
+            end = problem[-_KEPT_END_LENGTH:]  # it usually has the cause
+            problem = shorten(problem, _MAX_PROBLEM_LENGTH - _KEPT_END_LENGTH) + end
+        self.problem = problem
+        self.fix = escape_controls(fix)
+        super().__init__(f"{self.problem}; {self.fix}" if fix else self.problem)
 
     @staticmethod
     def of(error: Exception) -> "UserError":
@@ -159,7 +168,7 @@ def fix_for_listening(error: OSError) -> str:
 def did_you_mean(word: str, known: Iterable[str]) -> str:
     """Return the suffix ``: did you mean X?`` with the closest match for ``word``, or "" if none is close."""
     by_lower_case = {each.lower(): each for each in known}
-    found = difflib.get_close_matches(word.lower(), by_lower_case, 1, 0.7)
+    found = difflib.get_close_matches(word[:_MAX_PROBLEM_LENGTH].lower(), by_lower_case, 1, 0.7)
     return f": did you mean {by_lower_case[found[0]]}?" if found else ""
 
 
@@ -168,7 +177,7 @@ def suggest_name(word: str, known: Iterable[str]) -> str:
     names = sorted(known)
     if bare := [name for name in names if word.startswith((f"{name}:", f"{name}=", f"{name},"))]:
         suffix = word.removeprefix(bare[-1])  # may ask for protection, as in db:ro
-        return f"; {bare[-1]} exists, but a name takes no suffix, so find the option for {suffix!r} with --help"
+        return f"; {bare[-1]} exists, but a name takes no suffix, so find the option for {quote(suffix)} with --help"
     listed = ", ".join(names[:_MAX_SUGGESTED_NAMES]) + (", ..." if len(names) > _MAX_SUGGESTED_NAMES else "")
     # VOLUME@SNAPSHOT is no typing error for VOLUME: a corrected command would act on the whole volume.
     candidates = [name for name in names if "@" in name] if "@" in word else names

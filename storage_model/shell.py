@@ -9,6 +9,8 @@ import string
 from collections.abc import Iterable
 from typing import LiteralString
 
+from storage_model.quoting import escape_controls
+
 
 def format_command(template: LiteralString, /, *values: object, **named_values: object) -> str:
     """Fill in ``template`` like ``str.format``, but quote each value as one word, and a list or tuple as several.
@@ -20,13 +22,6 @@ def format_command(template: LiteralString, /, *values: object, **named_values: 
     own options, and for an option's argument that may start with "-", such as a secret.
     """
     return _QuotingFormatter().vformat(template, values, named_values)
-
-
-def escape_controls(text: str) -> str:
-    r"""Return ``text`` as one line without terminal escapes. A newline, for example, becomes ``\n``."""
-    if text.isprintable():
-        return text
-    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
 
 
 def join_lines(lines: Iterable[str]) -> str:

@@ -24,6 +24,7 @@ from storage_model.options.address import Address
 from storage_model.process.input_throttle import InputThrottle, lift_throttle
 from storage_model.process.tcp import connect
 from storage_model.protocol.pair_cdb import SHARED_SHIM, name_shim
+from storage_model.quoting import shorten
 from storage_model.standards.iscsi_codes import LoginStatus
 from storage_model.volume import Buffer
 
@@ -284,8 +285,7 @@ class RelayedConnection:
     @property
     def _host_label(self) -> str:
         """The host's initiator name (once it is known) and address, for log lines."""
-        # The name is untrusted until the login succeeds. Replace control characters to prevent log injection.
-        name = "".join(char if char.isprintable() else "?" for char in self.relay.initiator_name[:_MAX_NAME_LENGTH])
+        name = shorten(self.relay.initiator_name, _MAX_NAME_LENGTH)  # untrusted until the login succeeds
         return f"{name or 'a host'} at {self._host_address}"
 
     def on_side_lost(self, side: str, error: Exception | None) -> None:

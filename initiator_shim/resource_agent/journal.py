@@ -3,6 +3,8 @@
 import os
 import syslog
 
+from storage_model.quoting import escape_controls
+
 
 def info(text: str) -> None:
     _write(syslog.LOG_INFO, text)
@@ -15,4 +17,4 @@ def warn(text: str) -> None:
 def _write(priority: int, text: str) -> None:
     resource = os.environ.get("OCF_RESOURCE_INSTANCE", "quorum")
     syslog.openlog("pairvol-quorum", facility=syslog.LOG_DAEMON)
-    syslog.syslog(priority, f"resource {resource}: {text}")
+    syslog.syslog(priority, escape_controls(f"resource {resource}: {text}"))

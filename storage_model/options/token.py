@@ -16,6 +16,7 @@ from typing import ClassVar, Self
 from storage_model.errors import UserError
 from storage_model.formats import decode_json, encode_json
 from storage_model.options.address import Address
+from storage_model.quoting import quote
 from storage_model.shell import format_command
 
 LIFETIME_SECONDS = 24 * 3600
@@ -153,7 +154,7 @@ class WitnessToken(_ServiceToken):
         if token := cls._parse(word := "".join(text.lower().split())):
             return token
         if "." in word or ":" in word:
-            problem = f"{text.rpartition('@')[2][:40]!r} is neither a witness token nor an http or https URL of etcd"
+            problem = f"{quote(text.rpartition('@')[2])} is neither a witness token nor an http or https URL of etcd"
         else:
             problem = _describe_invalid(word, cls._prefix)
         fix = f"run pairvol witness token at the witness, and copy the whole word that starts with {_WITNESS_PREFIX}"

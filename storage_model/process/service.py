@@ -6,6 +6,7 @@ import socket
 
 from storage_model.errors import UserError
 from storage_model.process.log_rate_limit import limit_library_log
+from storage_model.quoting import escape_controls
 
 _SYSLOG_PRIORITIES = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2}
 """The syslog priorities, which the journal parses from a ``<N>`` line prefix (sd-daemon(3))."""
@@ -34,7 +35,7 @@ def configure_logging(level: str, *, always: logging.Logger | None = None) -> No
     handler = logging.StreamHandler()
     handler.setLevel(level.upper())  # the array's event history lowers the level of some loggers
     plain = "%(levelname)s %(name)s: %(message)s"
-    handler.setFormatter(_JournalFormatter(plain) if _is_journal(2) else logging.Formatter(f"%(asctime)s {plain}"))
+    handler.setFormatter(_JournalFormatter(plain) if _is_journal(2) else _OneLineFormatter(f"%(asctime)s {plain}"))
     logging.basicConfig(level=level.upper(), handlers=[handler])
     limit_library_log(logging.getLogger("asyncio"))
 
@@ -60,7 +61,14 @@ def _is_journal(descriptor: int) -> bool:
     return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
 
 
-class _JournalFormatter(logging.Formatter):
+class _OneLineFormatter(logging.Formatter):
+    """A formatter with which no value in a message can forge a line. Only a traceback has further lines."""
+
+    def formatMessage(self, record: logging.LogRecord) -> str:
+        return escape_controls(super().formatMessage(record))
+
+
+class _JournalFormatter(_OneLineFormatter):
     def format(self, record: logging.LogRecord) -> str:
         priority = _SYSLOG_PRIORITIES.get(record.levelno, 5)
         return "\n".join(f"<{priority}>{line}" for line in super().format(record).splitlines())

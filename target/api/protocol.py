@@ -11,7 +11,6 @@ from typing import Any, TypeAlias
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.formats import Message
-from storage_model.shell import escape_controls
 from target.api.progress import Progress
 
 JsonObject: TypeAlias = dict[str, Any]
@@ -63,8 +62,7 @@ class Failure(Message, frozen=True):
         return cls(error.problem, error.fix, error.code)
 
     def to_error(self) -> UserError:
-        """Return the error with its control characters escaped, because it may come from the peer."""
-        return UserError(escape_controls(self.problem), fix=escape_controls(self.fix), code=self.code)
+        return UserError(self.problem, fix=self.fix, code=self.code)
 
 
 class StreamLine(Message, frozen=True, omit_defaults=True):

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from storage_model.errors import UnknownName, UserError, did_you_mean, suggest_name
+from storage_model.quoting import shorten
 from storage_model.shell import format_command
 from storage_model.snapshot import RESYNC_IMAGE_NAME, TRANSFER_NAME, SnapshotKind, SnapshotRecord
 from target.array.array import Array
@@ -29,7 +30,7 @@ def find_volumes(array: Array, name: str) -> list[str]:
         hint = f"; it is a snapshot, so put the volume or group first: {scope} {name}"
     elif array.peer is not None and not did_you_mean(name, array.volumes.groups.names):
         hint += f"; if it is local to {config.peer_site_name}, run the command there"
-    raise UnknownName(f"{config.site_name} serves no volume or group {name[:80]}{hint}", name)
+    raise UnknownName(f"{config.site_name} serves no volume or group {shorten(name)}{hint}", name)
 
 
 def find_snapshot(array: Array, name: str, snapshot: str, *, may_be_deleted: bool = False) -> list[SnapshotRecord]:
@@ -52,7 +53,7 @@ def find_snapshot(array: Array, name: str, snapshot: str, *, may_be_deleted: boo
         if array.peer is not None:
             listing += f", and if it is at {array.config.peer_site_name}, run the command there"
         hint = did_you_mean(snapshot, {each.name for each in known} - {snapshot}) or listing
-        raise UnknownName(f"{name} has no snapshot {snapshot[:80]} at {site}{hint}", name, snapshot)
+        raise UnknownName(f"{name} has no snapshot {shorten(snapshot)} at {site}{hint}", name, snapshot)
 
     if records[0].kind is SnapshotKind.TRANSFER and not records[0].state.is_deleted:
         raise UserError(f"{snapshot} belongs to a running backup, and ends with it", fix="see pairvol backup list")

@@ -7,6 +7,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from storage_model.options.sizes import format_bytes
+from storage_model.quoting import escape_controls
 from storage_model.shell import format_command, join_lines
 from target.api.commands.schedule import ScheduleResult
 from target.api.health_report import suggest_backup_repair
@@ -166,8 +167,10 @@ def _format_schedule(result: ScheduleResult) -> str:
 def _format_point(point: RecoveryPoint) -> str:
     created = f"recovery point {point.point} of {point.name} created: {format_bytes(point.sent_bytes)} sent"
     lacks = f"; it LACKS {', '.join(point.provenance.lacks)}" if point.provenance.lacks else ""
-    damage = f"\nDAMAGED: {point.problem}; rewrite or restore those blocks, and back up again" if point.problem else ""
-    return f"{created}{lacks}; kept {_format_kept(point)}{damage}"
+    lines = [f"{created}{lacks}; kept {_format_kept(point)}"]
+    if point.problem:
+        lines.append(f"DAMAGED: {point.problem}; rewrite or restore those blocks, and back up again")
+    return join_lines(lines)
 
 
 def _format_kept(point: RecoveryPoint) -> str:
@@ -215,8 +218,8 @@ def _format_list(result: BackupList) -> Iterator[Block]:
 
 
 def _format_restored(result: BackupRestoreResult) -> str:
-    missing = f"\nMISSING, because the point is damaged: {result.point.problem}" if result.point.damaged else ""
-    return _format_volumes(result) + missing
+    missing = f"\nMISSING, because the point is damaged: {escape_controls(result.point.problem)}"
+    return _format_volumes(result) + (missing if result.point.damaged else "")
 
 
 def _format_volumes(result: BackupRestoreResult) -> str:

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.options.token import VaultToken
+from storage_model.quoting import shorten
 from storage_model.shell import format_command
 from target.api.local_fields import explain_local_only
 from target.backup.data_path.transport import VaultClient
@@ -41,7 +42,7 @@ def explain_no_backup(context: Context, name: str, missing: str, fix: str) -> Us
     if separate := [each for each in context.array.volumes.groups.expand([name]) if each != name and each in volumes]:
         problem = f"group {name} has no {missing}, because its volumes are backed up separately"
         return UserError(problem, fix=f"give one of them: {', '.join(separate)}")
-    return UserError(f"there is no {missing} of {name[:80]}", fix=fix)
+    return UserError(f"there is no {missing} of {shorten(name)}", fix=fix)
 
 
 def connect(context: Context, name: str | None, token: str | None) -> list[AbstractContextManager[VaultAccess]]:

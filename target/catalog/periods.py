@@ -4,6 +4,7 @@ import re
 from collections.abc import Collection
 
 from storage_model.errors import UserError
+from storage_model.quoting import quote
 
 DAY_SECONDS = 86400
 _INTERVAL_UNITS = {"w": 7 * DAY_SECONDS, "d": DAY_SECONDS, "h": 3600, "min": 60, "m": 60, "s": 1}
@@ -22,7 +23,7 @@ def parse_interval(text: str, option: str) -> int:
     seconds = int(match[1]) * _INTERVAL_UNITS.get(match[2], 0) if match else 0
     if not 0 < seconds <= _MAX_INTERVAL_SECONDS:
         raise UserError(
-            f"{option} {text[:40]!r} is not an interval from 1s to 366d",
+            f"{option} {quote(text)} is not an interval from 1s to 366d",
             fix="give a whole number and s, min, h, d or w, such as 15min",
         )
     return seconds
@@ -53,7 +54,7 @@ def choose_time_of_day(taken: Collection[int]) -> int:
 def parse_time_of_day(text: str, option: str) -> int:
     """Return the seconds after midnight of a time such as ``02:30``. Raises UserError."""
     if (match := _TIME_OF_DAY.fullmatch(text)) is None:
-        raise UserError(f"{option} {text[:40]!r} is not a time of day", fix="give one in UTC, such as 02:30")
+        raise UserError(f"{option} {quote(text)} is not a time of day", fix="give one in UTC, such as 02:30")
     return int(match[1]) * 3600 + int(match[2]) * 60
 
 

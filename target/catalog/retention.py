@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from storage_model.errors import UserError
 from storage_model.formats import Stored, Unsigned
+from storage_model.quoting import quote, shorten
 from storage_model.snapshot import MAX_RETAINED_SNAPSHOTS
 from target.catalog.periods import DAY_SECONDS, find_period, format_interval, parse_interval
 
@@ -193,7 +194,7 @@ def parse_retention(text: str, option: str) -> Retention:
             count_text, unit = match.groups()
             rule[_PERIODS[unit].field if unit else "last"] = int(count_text)
         if not rule or rule.keys() & fields.keys():
-            raise UserError(f"{option} {text[:40]}: {part[:20]!r} is not a rule, or repeats one", fix=_EXAMPLE)
+            raise UserError(f"{option} {shorten(text)}: {quote(part)} is not a rule, or repeats one", fix=_EXAMPLE)
         fields |= rule
 
     count = sum(fields.values()) - fields.get("min_age_seconds", 0)

@@ -16,6 +16,7 @@ from storage_model.errors import UserError, suggest_name
 from storage_model.formats import FrozenStruct, Message
 from storage_model.options.copy_priority import CopyPriority, parse_copy_priority
 from storage_model.options.sizes import format_copy_rate, parse_copy_rate
+from storage_model.quoting import quote
 from target.catalog.periods import format_interval, parse_interval
 
 DEFAULT = "default"
@@ -113,7 +114,7 @@ def spell_option(name: str) -> str:
 def _parse_option(name: str, text: str, *, is_local: bool) -> Any:
     options = list_options()
     if name not in options:
-        raise UserError(f"tuning: {name[:80]!r} is not a known setting{suggest_name(name, options)}")
+        raise UserError(f"tuning: {quote(name)} is not a known setting{suggest_name(name, options)}")
     if text == DEFAULT:
         return None
 

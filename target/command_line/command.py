@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass, field
 
 from storage_model.errors import ErrorCode, UserError
+from storage_model.quoting import escape_controls
 from target.management.pair_control.exit_codes import UNREACHABLE, USER_ERROR
 
 SURPLUS_WORD = ""
@@ -64,4 +65,4 @@ class LocalCommand(Command):
 
 
 def print_error(text: str) -> None:
-    print(f"pairvol: {text}", file=sys.stderr)
+    print(f"pairvol: {escape_controls(text)}", file=sys.stderr)

@@ -1,6 +1,7 @@
 """The help and the output that the commands for snapshots and for backups share."""
 
-from storage_model.shell import escape_controls, join_lines
+from storage_model.quoting import escape_controls
+from storage_model.shell import join_lines
 from target.api.commands.hosts import list_wwid_steps
 from target.api.commands.schedule import ScheduleResult
 from target.api.commands.snapshot import RestoreResult, SnapshotResult

@@ -19,6 +19,7 @@ from storage_model.options.broker import Broker
 from storage_model.options.copy_priority import CopyPriority, parse_copy_priority
 from storage_model.options.sizes import format_exact_size, parse_size
 from storage_model.options.text import parse_toml
+from storage_model.quoting import shorten
 from storage_model.reservations.replicated import SECOND_ARRAY_PORT_OFFSET
 from storage_model.site_names import SiteNames
 from target.api.verification import DEFAULT_INTERVAL_SECONDS
@@ -195,7 +196,7 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True, dict=True):
             if site in (serial, names.of(serial)):
                 return serial
         choices = " or ".join(name or serial for serial, name in known.items())
-        raise UserError(f"{option} {site[:80]}: no such site", fix=f"use {choices}")
+        raise UserError(f"{option} {shorten(site)}: no such site", fix=f"use {choices}")
 
     def is_this_site(self, site: str) -> bool:
         """Return True if the value of ``--site`` names this array, and False if it names the peer. Raises UserError."""

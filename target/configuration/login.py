@@ -5,6 +5,7 @@ from typing import Annotated
 from msgspec import Meta, field
 
 from storage_model.errors import UserError
+from storage_model.quoting import quote
 from storage_model.standards.iscsi_chap import MAX_BINARY_BYTES
 from storage_model.standards.iscsi_text import NO, NONE, RESERVED_VALUES, YES
 from target.configuration.schema import Converted, Table, one_of
@@ -58,7 +59,7 @@ def _check_alias(text: str, where: str) -> str:
     if text in (NONE, *RESERVED_VALUES):
         raise UserError(f"{where} = {text!r} is a reserved value of iSCSI", fix="choose another alias")
     if not (text.isprintable() and 0 < len(text.encode()) <= MAX_ALIAS_BYTES):
-        raise UserError(f"{where} = {text[:40]!r} must be printable text of 1 to {MAX_ALIAS_BYTES} bytes")
+        raise UserError(f"{where} = {quote(text)} must be printable text of 1 to {MAX_ALIAS_BYTES} bytes")
     return text
 
 

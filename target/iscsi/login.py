@@ -15,6 +15,7 @@ from typing import Any
 from storage_model.errors import RemoteProtocolError
 from storage_model.nexus import ITNexus, is_valid_name_length
 from storage_model.protocol.pair_cdb import SHARED_SHIM, SHIM_LOGIN_KEY
+from storage_model.quoting import quote
 from storage_model.standards.iscsi_chap import CHAP_KEYS
 from storage_model.standards.iscsi_pdu import LoginRequestPdu, LoginResponsePdu, LoginStatus, Opcode, Stage
 from storage_model.standards.iscsi_stream import RawPdu
@@ -71,7 +72,7 @@ def _is_crc32c(value: str) -> bool:
 
 def _conflict_error(key: str, value: str, own: str) -> RemoteProtocolError:
     return RemoteProtocolError(
-        f"initiator sent {key}={value[:40]!r}, but the target is configured with {key}={own}",
+        f"initiator sent {key}={quote(value)}, but the target is configured with {key}={own}",
         LoginStatus.INITIATOR_ERROR,
     )
 

@@ -7,7 +7,7 @@ from msgspec.structs import asdict, force_setattr
 
 from storage_model.formats import Message, Request
 from storage_model.options.token import redact_tokens
-from storage_model.shell import escape_controls
+from storage_model.quoting import shorten
 from target.api.command import CommandSpec
 
 MAX_TEXT_LENGTH = 1000
@@ -60,9 +60,7 @@ def make_printable(text: str) -> str:
 
     Tokens are redacted, because an operator can give one in place of any argument, and read-only clients see the text.
     """
-    text = redact_tokens(text)
-    text = escape_controls(text[: MAX_TEXT_LENGTH + 1])
-    return text if len(text) <= MAX_TEXT_LENGTH else f"{text[: MAX_TEXT_LENGTH - 3]}..."
+    return shorten(redact_tokens(text), MAX_TEXT_LENGTH)
 
 
 class Cursor(Message, frozen=True):

@@ -27,6 +27,7 @@ from storage_model.options.token import VaultToken
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.process.listening_sockets import ListeningSockets, Purpose
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimitedLog
+from storage_model.quoting import quote
 from storage_model.snapshot import BATCH_REGIONS
 from storage_model.volume import VolumeError
 from target.api.command import CommandSpec, RequestT, ResultT
@@ -303,7 +304,7 @@ class VaultServer:
 
     async def _execute(self, vault: VaultAccess, name: str, request: Raw, host: str) -> tuple[Failure | None, object]:
         if (spec := self._specs.get(name)) is None:
-            return self._refuse(host, "request", UserError(f"{name[:20]!r} is unknown", fix="upgrade the vault"))
+            return self._refuse(host, "request", UserError(f"{quote(name)} is unknown", fix="upgrade the vault"))
         try:
             return None, await vault.call(spec, _decode(request, spec.request))
         except (UserError, VolumeError, OSError, ValueError) as error:

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from storage_model.errors import UserError
+from storage_model.quoting import quote
 from storage_model.shell import format_command
 from target.api.plan import Loss, LossKind, Plan
 from target.api.progress import Progress
@@ -179,7 +180,7 @@ def select_point(points: Sequence[RecoveryPoint], name: str, wanted: str) -> Rec
         examples = ", ".join(each.point for each in found[-_MAX_SUGGESTIONS:] or _list_nearest(points, wanted))
         command = format_command("pairvol backup list {}", name)
         raise UserError(
-            f"{wanted[:40]!r} matches {len(found) or 'no'} recovery points of {name}",
+            f"{quote(wanted)} matches {len(found) or 'no'} recovery points of {name}",
             fix=f"give {LATEST}, or one from {command}, such as {examples}",
         )
     return found[0]

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import tomli_w
 
+from storage_model.quoting import escape_controls
+from storage_model.shell import join_lines
 from target.api.commands.configuration import CONFIG_SHOW, RELOAD, ReloadResult
 from target.api.protocol import JsonObject
 from target.command_line.client import array_command
@@ -17,7 +19,7 @@ from target.management.pair_control.exit_codes import OK
 def _format_reload(result: ReloadResult) -> str:
     summary = f"{result.site}: configuration reloaded"
     if result.changes:
-        return "\n".join((*result.changes, summary))
+        return join_lines((*result.changes, summary))
     if result.has_file:
         return f"{summary}; nothing changed"
     return (
@@ -71,7 +73,7 @@ def _check(args: argparse.Namespace) -> int:
     with ConfigSource.from_options(args).preview() as (config, state):
         parse_fault_control(args, config.allow_faults)
         asyncio.run(check_start(config, state))
-    print(f"{config.source}: configuration is valid")
+    print(f"{escape_controls(config.source)}: configuration is valid")
     return OK
 
 

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.process.service import is_service
+from storage_model.quoting import escape_controls
 from target.api.command import IS_CHANGED
 from target.cli.paths.commands import print_problem, warn_of_activation
 from target.cli.paths.grants import Grants, Holder, Installation, open_grants
@@ -73,7 +74,11 @@ def _add_revoke_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _print_change(args: argparse.Namespace, path: str, outcome: str, *, is_changed: bool) -> None:
-    print(json.dumps({"path": path, IS_CHANGED: is_changed}, indent=2) if args.json else f"{path} {outcome}")
+    print(
+        json.dumps({"path": path, IS_CHANGED: is_changed}, indent=2)
+        if args.json
+        else escape_controls(f"{path} {outcome}")
+    )
 
 
 async def _grant(grants: Grants, args: argparse.Namespace) -> None:

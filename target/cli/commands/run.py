@@ -20,7 +20,7 @@ from target.assembly.config_source import ConfigSource
 from target.cli.array import parse_fault_control, serving
 from target.cli.commands.serve import VOLUME_SETTING_ADVICE
 from target.command_line.array_options import add_array_arguments
-from target.command_line.command import LocalCommand
+from target.command_line.command import LocalCommand, print_error
 from target.emulator.checks.rules import MUST, Rule, parse_rules
 from target.emulator.control.testbed import Testbed
 from target.iscsi import trace_output
@@ -148,7 +148,7 @@ async def _serve_command(options: argparse.Namespace, command: Sequence[str]) ->
 
     for testbed in testbeds:
         for fault in testbed.faults.list_unfired():
-            print(f"pairvol: warning: {fault.explain_no_hits()}", file=sys.stderr)
+            print_error(f"warning: {fault.explain_no_hits()}")
     # The arrays have stopped, so the checks have seen the end of each connection.
     return _report_violations(testbeds, tolerated, status) if options.strict else status
 
@@ -244,7 +244,7 @@ class _Child:
             fix = "give the path of an executable file, or a program on $PATH"
             if " " in command[0] and isinstance(error, FileNotFoundError):
                 fix = format_command("for a command line, use -- sh -c {}", command[0])
-            print(f"pairvol: run: cannot execute {command[0]}: {error.strerror}; {fix}", file=sys.stderr)
+            print_error(f"run: cannot execute {command[0]}: {error.strerror}; {fix}")
             return _NOT_FOUND if isinstance(error, FileNotFoundError) else _NOT_EXECUTABLE
 
         # WNOWAIT keeps the process ID reserved until no signal can be forwarded to it any more.

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from storage_model.errors import UserError
 from storage_model.options.address import ISCSI_PORT, describe_loopback_name
 from storage_model.process.locations import default_state_dir
-from storage_model.shell import format_command
+from storage_model.shell import format_command, join_lines
 from target.api.commands.configuration import POOL_PREFIX
 from target.api.protocol import JsonObject
 from target.cli.systemd import ARRAY_SERVICE
@@ -152,8 +152,6 @@ def _format_headline(result: JsonObject) -> str:
         return f"Site {site} is set up, but has not joined yet: {result['reason']}."
     if result.get("status") == "joined":
         return f"Site {site} has joined {peer}."
-    if result.get("reason"):
-        return f"Site {site} is already joined with {peer}.\n{result['reason']}"
     return f"Site {site} is set up." if peer is None else f"Site {site} is already joined with {peer}."
 
 
@@ -161,6 +159,8 @@ def _format_result(result: JsonObject) -> Iterator[str]:
     """Yield the output of ``init``, ``join`` or ``site token``: the site's settings, and the operator's next steps."""
     if "site" in result:
         yield _format_headline(result)
+        if result.get("reason") and result.get("status") not in ("pending", "joined"):
+            yield result["reason"]
         yield from _format_settings(result)
         if not result["is_running"]:
             is_default = Path(result["state_dir"]) == default_state_dir()
@@ -237,7 +237,7 @@ def run_setup(args: argparse.Namespace) -> int:
         result["is_changed"] |= not result["is_running"]
         result |= {"is_running": True, "service": ARRAY_SERVICE.name}
 
-    print(json.dumps(result, indent=2) if args.json else "\n".join(_format_result(result)))
+    print(json.dumps(result, indent=2) if args.json else join_lines(_format_result(result)))
     return 0
 
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from storage_model.errors import UserError
+from storage_model.quoting import escape_controls
 from storage_model.shell import format_command
 from target.api.commands.api_access import API_SET, ApiSetRequest, ApiSetResult
 from target.api.commands.configuration import (
@@ -160,7 +161,8 @@ def _format_web_ui(result: WebSetResult) -> str:
 
 
 def _format_store(result: StoreSetResult) -> str:
-    return f"{result.site} creates new volumes in {result.store}; to move an existing one, run pairvol volume move"
+    store = escape_controls(result.store)
+    return f"{result.site} creates new volumes in {store}; to move an existing one, run pairvol volume move"
 
 
 def _format_api(result: ApiSetResult) -> str:
@@ -220,7 +222,7 @@ def _format_rekey(result: LinkRekeyResult) -> str:
 
 
 def _format_rotation(result: CredentialRotateResult) -> str:
-    return f"the old password no longer works at {result.site}; the new one is in {result.file}"
+    return f"the old password no longer works at {result.site}; the new one is in {escape_controls(result.file)}"
 
 
 def _add_rekey_arguments(parser: argparse.ArgumentParser) -> None:

@@ -8,6 +8,7 @@ from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import ARMED
+from storage_model.quoting import escape_controls
 from storage_model.shell import format_command, join_lines
 from target.api.commands.hosts import format_setup_line
 from target.api.commands.pair import VOLUME_ACTIVATE, ActivateRequest, ActivateResult
@@ -257,7 +258,7 @@ def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
         lines.append("protected: if either site is lost, the other takes over")
     elif result.state == PairState.PAIR.label:
         lines.append(f"{result.state}: both sites have all data")
-    return "\n".join(lines)
+    return join_lines(lines)
 
 
 def _format_added(args: argparse.Namespace, result: VolumeResult) -> str:
@@ -287,7 +288,7 @@ def _format_removed(result: VolumeRemoveResult) -> str:
         lines.append(
             f"  {result.absent_site}: not connected; it removes its replica when it connects, and keeps the file"
         )
-    return "\n".join(lines)
+    return join_lines(lines)
 
 
 def _describe_state(volume: ListedVolume) -> str:
@@ -371,7 +372,8 @@ def _build_move_request(args: argparse.Namespace) -> VolumeMoveRequest:
 
 def _format_moved(result: VolumeMoveResult) -> str:
     if not result.is_copied:
-        return f"volume {result.name} at {result.site} has its store at {result.file}, and is {result.state}"
+        file = escape_controls(result.file)
+        return f"volume {result.name} at {result.site} has its store at {file}, and is {result.state}"
     outcome = "replaced" if result.is_changed else "was already replaced (to move it again, give --file)"
     lines = [f"volume {result.name} at {result.site} {outcome}: {result.file}, {result.state}"]
     if result.old not in (None, result.file):

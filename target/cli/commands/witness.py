@@ -13,7 +13,7 @@ from storage_model.process.secret_files import read_secret_file
 from storage_model.process.service import configure_logging, is_service
 from storage_model.process.standard_streams import non_blocking_streams, print_checked
 from storage_model.process.user_files import open_file, read_limited, require_text
-from storage_model.shell import format_command
+from storage_model.shell import format_command, join_lines
 from target.api.commands.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult
 from target.api.plan import Loss, LossKind, Plan
 from target.api.prompt import confirm_plan
@@ -183,7 +183,7 @@ def _format(result: WitnessResult) -> str:
         f"the witness of both sites is {', '.join(result.endpoints)}" if result.endpoints else "the witness is removed"
     ]
     lines += [f"protected: {', '.join(result.protected)}"] if result.protected else []
-    return "\n".join(lines + [f"{name}: NOT PROTECTED: {reason}" for name, reason in result.unprotected.items()])
+    return join_lines(lines + [f"{name}: NOT PROTECTED: {reason}" for name, reason in result.unprotected.items()])
 
 
 COMMANDS = [

@@ -10,7 +10,8 @@ from typing import NamedTuple
 from initiator_shim.config import DEFAULT_LISTEN
 from storage_model.errors import UserError
 from storage_model.options.token import ShimToken
-from storage_model.shell import escape_controls, format_command, join_lines
+from storage_model.quoting import escape_controls
+from storage_model.shell import format_command, join_lines
 from target.api.commands.hosts import HostAddResult, HostPaths, HostShim, HostVolume, Portal, advise_reattach
 from target.cli.host_setup.multipath import list_sections
 

@@ -10,6 +10,8 @@ import shutil
 from collections.abc import Iterable
 from pathlib import Path
 
+from storage_model.quoting import escape_controls
+
 _STABLE_NAME = re.compile(r"/dev/(disk/by-(id|partuuid)|(?!disk/)[^/]+)/.+")
 """A link that names one device at each boot, such as an ID or a logical volume.
 
@@ -61,7 +63,8 @@ def advise_filters(path: str, *, is_service: bool) -> str:
         reason = "the initramfs runs first"
     else:
         return ""
-    return _FILTER_ADVICE.format(path=path, reason=reason, pattern=_format_pattern(path))
+    pattern = escape_controls(_format_pattern(path))
+    return _FILTER_ADVICE.format(path=escape_controls(path), reason=reason, pattern=pattern)
 
 
 def _can_hide(path: str) -> bool:

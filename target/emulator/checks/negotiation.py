@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 
 from storage_model.errors import RemoteProtocolError
+from storage_model.quoting import shorten
 from storage_model.standards import iscsi_text as text
 from storage_model.standards.iscsi_chap import CHAP_KEYS
 from storage_model.standards.iscsi_codes import RESERVED_TAG, LoginStatus, Stage
@@ -225,7 +226,7 @@ def _redact(key: str, value: str) -> str:
     """Return a value that is safe to keep and print. After a missing NUL, any value can contain a CHAP key."""
     if not (key in KEYS or key in ISER_KEYS or key.startswith(("CHAP_A", "X-", "X#"))) or "CHAP_" in value:
         return HIDDEN
-    return "".join(each if each.isprintable() else "?" for each in value[:_MAX_VALUE_LENGTH])
+    return shorten(value, _MAX_VALUE_LENGTH)
 
 
 def _is_allowed(key: str, stage: int) -> bool:

@@ -7,6 +7,7 @@ from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import PairCommandFailed, send_pair_control
 from storage_model.errors import UserError
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
+from storage_model.shell import join_lines
 from storage_model.standards.scsi_sense import AscAscq
 from target.api.array_report import UnitReport
 from target.api.command import IS_CHANGED
@@ -104,7 +105,7 @@ def _list_faults(unit: UnitReport, args: argparse.Namespace) -> int:
         print(json.dumps({"lun": unit.lun, **listed}, indent=2))
     else:
         lines = (f"{each.fault}: {each.hits} hits{'' if each.is_active else ', ended'}" for each in faults)
-        print("\n".join(lines) or "none")
+        print(join_lines(lines) or "none")
     return OK
 
 

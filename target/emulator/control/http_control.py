@@ -23,6 +23,7 @@ from storage_model.process.input_throttle import lift_throttle
 from storage_model.process.listening_sockets import describe_listen_error
 from storage_model.process.tcp import listen
 from storage_model.process.user_files import read_limited, require_text
+from storage_model.quoting import escape_controls, shorten
 from storage_model.requests import RequestKind
 from storage_model.volume import VolumeError
 from target.api.protocol import JsonObject
@@ -109,7 +110,7 @@ def _check_client(request: web.Request, token: Secret | None) -> None:
 async def _check_and_explain(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Reject unknown requests, and turn errors into one line of text."""
     if request.match_info.http_exception is not None:
-        text = f"{request.method} {request.path} is not supported; {_suggest_routes(request)}\n"
+        text = f"{request.method} {shorten(request.path)} is not supported; {_suggest_routes(request)}\n"
         return web.Response(status=request.match_info.http_exception.status, text=text)
 
     try:
@@ -121,7 +122,7 @@ async def _check_and_explain(request: web.Request, handler: Handler) -> web.Stre
     except UserError as error:
         raise web.HTTPBadRequest(text=f"{error}\n") from None
     except VolumeError as error:
-        raise web.HTTPInternalServerError(text=f"the backing store failed: {error}\n") from None
+        raise web.HTTPInternalServerError(text=f"the backing store failed: {escape_controls(str(error))}\n") from None
 
 
 def _suggest_routes(request: web.Request) -> str:

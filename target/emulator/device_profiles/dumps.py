@@ -7,9 +7,9 @@ its bytes, so a row whose spacing has changed is rejected.
 import re
 
 from storage_model.errors import UserError
+from storage_model.quoting import quote
 
 _MAX_BYTES = 1 << 20
-_MAX_QUOTED_CHARACTERS = 40
 _FIX = (
     "paste only the output of sg3_utils with -H or -HHH, of hexdump -C or of xxd; keep its spaces, and delete shell"
     " prompts and e-mail quoting"
@@ -112,5 +112,4 @@ def _have_offsets(line: str, next_line: str) -> bool:
 
 
 def _reject(where: str, number: int, line: str, problem: str) -> UserError:
-    quoted = line if len(line) <= _MAX_QUOTED_CHARACTERS else f"{line[:_MAX_QUOTED_CHARACTERS]}..."
-    return UserError(f"{where}: line {number}: {quoted!r} {problem}", fix=_FIX)
+    return UserError(f"{where}: line {number}: {quote(line)} {problem}", fix=_FIX)

@@ -12,6 +12,7 @@ from storage_model import requests
 from storage_model.errors import UserError, did_you_mean
 from storage_model.options.address import parse_address
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PAIR_CONTROL_IN, PAIR_CONTROL_OUT
+from storage_model.quoting import shorten
 from storage_model.requests import RequestKind, RequestType, normalise_words, select_requests
 from storage_model.standards.iscsi_codes import LoginStatus, RejectReason
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
@@ -165,7 +166,9 @@ def _parse_reply(text: str) -> bytes:
     try:
         data = bytes.fromhex(text)
     except ValueError:
-        raise UserError(f"reply={text[:40]} is invalid", fix="give pairs of hexadecimal digits, as in 00 80") from None
+        raise UserError(
+            f"reply={shorten(text)} is invalid", fix="give pairs of hexadecimal digits, as in 00 80"
+        ) from None
     if len(data) > MAX_REPLY_BYTES:
         raise UserError(f"reply has {len(data)} bytes", fix=f"give at most {MAX_REPLY_BYTES}")
     return data

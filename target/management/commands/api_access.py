@@ -13,6 +13,7 @@ from storage_model.errors import UserError
 from storage_model.formats import Request
 from storage_model.options.address import Address, is_wildcard_address, parse_address, split_address
 from storage_model.options.token import API_TOKEN_PREFIX, redact_tokens
+from storage_model.quoting import quote
 from target.api.commands.api_access import (
     API_SET,
     TOKEN_ADD,
@@ -145,4 +146,4 @@ async def _plan_listener(context: Context, text: str) -> ApiListener:
     try:
         return ApiListener(address, listen, await asyncio.to_thread(generate_service_certificate, "API", address.host))
     except ValueError:
-        raise UserError(f"--api {text[:80]!a}: a certificate cannot have that name", fix="give an IP address") from None
+        raise UserError(f"--api {quote(text)}: a certificate cannot have that name", fix="give an IP address") from None

@@ -14,6 +14,7 @@ from storage_model.errors import ErrorCode, UserError
 from storage_model.formats import Request
 from storage_model.options.secret import SecretSource
 from storage_model.process.locations import SECRETS_DIRECTORY
+from storage_model.quoting import quote
 from storage_model.shell import format_command
 from target.api.advice import rebuild_command
 from target.api.commands.credentials import (
@@ -209,7 +210,7 @@ async def revoke(context: Context, request: CredentialRevokeRequest) -> Credenti
     async with context.this_site():
         if request.name not in (token.name for token in await _list_tokens(context)):
             raise UserError(
-                f"{context.site} has no valid token {request.name[:40]!r}",
+                f"{context.site} has no valid token {quote(request.name)}",
                 fix="pairvol site list --credentials shows the command that revokes each credential",
                 code=ErrorCode.NOT_FOUND,
             )

@@ -10,6 +10,7 @@ from storage_model.nexus import is_full_name, normalise_name
 from storage_model.options.sizes import format_bytes, parse_size
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
+from storage_model.quoting import shorten
 from storage_model.shell import format_command
 from storage_model.snapshot import SnapshotExport, SnapshotExported, SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
@@ -177,7 +178,7 @@ def _find_host(context: Context, text: str) -> str:
         return host
     hint = did_you_mean(name, {each.partition(":")[2] for each in known})
     hint = hint or "; give its initiator name (iqn.…), or add it with pairvol host add"
-    raise UserError(f"--host {text[:40]}: no such host{hint}")
+    raise UserError(f"--host {shorten(text)}: no such host{hint}")
 
 
 def _find_rule(context: Context, host: str) -> AccessRule:

@@ -19,6 +19,7 @@ from storage_model.options.address import Address, peer_address, split_address
 from storage_model.options.secret import check_new_secret, make_secret
 from storage_model.options.token import ShimToken
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name, name_shim
+from storage_model.quoting import shorten
 from storage_model.shell import format_command
 from target.api.commands.hosts import (
     HOST_ADD,
@@ -252,7 +253,7 @@ def _explain_unknown_host(text: str, known: Collection[str]) -> UserError:
     for host in known:
         if name_shim(host) == text:
             return UserError(f"{text} is the shim of {host}, and has no settings of its own", fix="give that host")
-    return UserError(f"there is no host {text[:223]}{suggest_name(text[:223], known)}", code=ErrorCode.NOT_FOUND)
+    return UserError(f"there is no host {shorten(text, 223)}{suggest_name(text, known)}", code=ErrorCode.NOT_FOUND)
 
 
 def _check_existing_name(context: Context, text: str) -> str:
@@ -335,7 +336,7 @@ def _merge_settings(context: Context, before: Host | None, name: str, request: H
     def choose_account(given: Account | None, old: Account | None, user: str) -> Account:
         if given is not None:
             given_user = check_chap_user(given.user, "a CHAP user")
-            label = f"the secret of {given_user[:40]}"
+            label = f"the secret of {shorten(given_user)}"
             check_new_secret(given.secret, label)
             return Account(given_user, make_secret(given.secret.encode(), label).value.decode())
         if old is not None and not request.new_secret:

@@ -9,6 +9,7 @@ from storage_model.errors import UserError
 from storage_model.formats import Message, Request
 from storage_model.options.address import Address
 from storage_model.pair.states import FenceLevel, PairState
+from storage_model.quoting import quote
 from storage_model.shell import format_command
 from target.api.commands.link import (
     LINK_RECONNECT,
@@ -102,7 +103,7 @@ def is_this_site(context: Context, name: str) -> bool:
     own = config.site or config.serial
     other = link.peer_site or link.peer_serial
     if name not in (own, other, config.serial, link.peer_serial):
-        raise UserError(f"there is no site {name[:80]!r}; the sites are {own} and {other}", fix="give one of them")
+        raise UserError(f"there is no site {quote(name)}; the sites are {own} and {other}", fix="give one of them")
     return name in (own, config.serial)
 
 

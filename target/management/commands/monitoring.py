@@ -6,6 +6,7 @@ from contextlib import suppress
 from storage_model.errors import UnknownName, UserError, suggest_name
 from storage_model.formats import Request
 from storage_model.nexus import is_full_name
+from storage_model.quoting import shorten
 from target.api.commands.events import EVENTS, Cursor, Event, EventsRequest, EventsResult
 from target.api.protocol import MAX_REPLY_BYTES, JsonObject
 from target.catalog.groups import Groups
@@ -55,7 +56,7 @@ def _check_name_exists(context: Context, name: str) -> None:
     known = context.array.volumes.groups.names | {config.site_name}
     known |= set() if context.array.peer is None else {config.peer_site_name}
     if name not in known and not is_full_name(name):
-        raise UnknownName(f"no event names {name[:80]}{suggest_name(name[:80], known)}", name)
+        raise UnknownName(f"no event names {shorten(name)}{suggest_name(name, known)}", name)
 
 
 def _find_related_names(groups: Groups, name: str) -> set[str]:

@@ -11,6 +11,7 @@ from storage_model.formats import Message, Request
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole
+from storage_model.quoting import shorten
 from target.api.commands.volumes import VOLUME_LIST, ListedVolume, VolumeListRequest, VolumeListResult, VolumeSummary
 from target.api.plan import Loss, LossKind
 from target.array.portals import list_portals
@@ -273,5 +274,7 @@ def _select_volumes(context: Context, name: str | None) -> Sequence[VolumeConfig
     groups = context.array.volumes.groups
     selected = {member.volume for member in groups.select(name)}
     if not selected:
-        raise UnknownName(f"{context.site} has no volume or group {name[:80]}{suggest_name(name, groups.names)}", name)
+        raise UnknownName(
+            f"{context.site} has no volume or group {shorten(name)}{suggest_name(name, groups.names)}", name
+        )
     return [volume for volume in volumes if volume.name in selected]

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from storage_model.errors import ErrorCode, NotConfirmed, PairvolError, UnknownName, UserError
 from storage_model.event_marks import STEP, EventMarks
+from storage_model.quoting import quote
 from storage_model.volume import VolumeError
 from target.api.command import DRY_RUN
 from target.api.commands.events import make_printable
@@ -341,7 +342,7 @@ class ManagementService:
         arguments = message.get("arguments")
         step = self.load_handlers().steps.get(name)
         if step is None or not isinstance(arguments, dict):
-            raise UserError(f"{site} cannot run step {name[:40]!r}", fix="upgrade both arrays to the same version")
+            raise UserError(f"{site} cannot run step {quote(name)}", fix="upgrade both arrays to the same version")
         if not step.is_read_only:
             require_trusted_link(self._array)
             if step.needs_lock and (lock is None or lock.is_released.is_set()):

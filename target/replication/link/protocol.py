@@ -30,6 +30,7 @@ from storage_model.protocol.link_frames import (
     answers_frame,
     decode_numbers,
 )
+from storage_model.quoting import shorten
 from storage_model.release import Release
 from storage_model.site_names import SiteNames
 from storage_model.volume import Buffer
@@ -284,5 +285,5 @@ def _describe_refusal(refusing: Hello, refused: Hello, sites: SiteNames) -> str:
 
 
 def sanitize_reason(reason: str) -> str:
-    """Truncate ``reason`` and replace unprintable characters, because it may contain text from the peer."""
-    return "".join(char if char.isprintable() else "?" for char in reason[:_MAX_REASON_LENGTH])
+    """Shorten and escape ``reason``, because it may contain text from the peer."""
+    return shorten(reason, _MAX_REASON_LENGTH)

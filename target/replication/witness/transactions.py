@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, TypeAlias
 
+from storage_model.quoting import quote
+
 MAX_OPERATIONS = 128
 """The maximum number of comparisons or operations in each list of a transaction, as in etcd by default.
 
@@ -171,7 +173,7 @@ def _fields(request: object, *implemented: str) -> Mapping[str, object]:
         raise RequestError("expected a JSON object")
     for name in request:
         if name not in implemented:
-            raise RequestError(f"field {name[:40]!r} is not implemented", Code.UNIMPLEMENTED)
+            raise RequestError(f"field {quote(name)} is not implemented", Code.UNIMPLEMENTED)
     return request
 
 

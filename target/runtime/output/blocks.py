@@ -1,10 +1,14 @@
 """The blocks that a command's output consists of, and their plain text for pipes and files.
 
-A block that is a ``str`` is printed as it is, so use one for lines that the user pastes. No text is parsed as markup.
+A block that is a ``str`` is not wrapped, so use one for lines that the user pastes. No text is parsed as markup, and
+control characters are escaped. Only a ``str`` keeps its newlines, so build one that has a value with ``join_lines``.
 """
 
 from collections.abc import Iterable, Sequence
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, replace
+
+from storage_model.quoting import escape_controls
+from storage_model.shell import join_lines
 
 # Styles, in rich's syntax. The terminal's own palette suits its background.
 GOOD = "green"
@@ -90,10 +94,30 @@ Block = str | Paragraph | Advice | Bar | Table
 Output = str | Iterable[Block]
 
 
+def escape_block(block: Block) -> Block:
+    """Return ``block`` with its control characters escaped."""
+    match block:
+        case str():
+            return join_lines(block.split("\n"))
+        case Paragraph():
+            return Paragraph(_escape_cell(block.label), _escape_cell(block.text))
+        case Advice():
+            return Advice(*map(escape_controls, (block.condition, block.command, block.remark)))
+        case Bar():
+            return Bar(escape_controls(block.activity), block.fraction, escape_controls(block.figures))
+        case Table():
+            rows = [list(map(_escape_cell, row)) for row in block.rows]
+            return replace(block, rows=rows, notes=[list(map(escape_controls, notes)) for notes in block.notes])
+
+
+def _escape_cell(cell: Cell) -> Cell:
+    return escape_controls(cell) if isinstance(cell, str) else Styled(escape_controls(cell.text), cell.style)
+
+
 def format_plain(blocks: Iterable[Block]) -> list[str]:
     """Return the lines of ``blocks``, without styles and without wrapping."""
     lines = []
-    for block in blocks:
+    for block in map(escape_block, blocks):
         if isinstance(block, str):
             lines.append(block)
         else:

@@ -18,7 +18,7 @@ def _is_terminal(stream: TextIO | None) -> bool:
 def render(output: Output) -> str:
     """Return the text to print on standard output."""
     if isinstance(output, str):
-        return output
+        return format_plain([output])[0]
     if not _is_terminal(sys.stdout):
         return "\n".join(format_plain(output))
     from target.runtime.output.terminal import Terminal

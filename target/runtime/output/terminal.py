@@ -19,7 +19,19 @@ from rich.live import Live
 from rich.progress_bar import ProgressBar
 from rich.text import Text
 
-from target.runtime.output.blocks import COLUMN_GAP, GOOD, TITLE, Advice, Bar, Block, Cell, Paragraph, Styled, Table
+from target.runtime.output.blocks import (
+    COLUMN_GAP,
+    GOOD,
+    TITLE,
+    Advice,
+    Bar,
+    Block,
+    Cell,
+    Paragraph,
+    Styled,
+    Table,
+    escape_block,
+)
 
 _COMMAND_STYLE = "cyan"
 _DETAIL_STYLE = "dim"
@@ -57,7 +69,7 @@ class Terminal:
 
     def _draw(self, blocks: Iterable[Block]) -> Iterator[RenderableType]:
         width = self._console.width
-        for block in blocks:
+        for block in map(escape_block, blocks):
             match block:
                 case str():
                     yield Text(block)

@@ -20,6 +20,7 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.pair_status import PairStatus
+from storage_model.quoting import quote
 from storage_model.shell import format_command
 from target.api.commands.pair import UsageRequest
 from target.api.commands.stores import VOLUME_MOVE, VolumeMoveRequest, VolumeMoveResult
@@ -221,7 +222,7 @@ def _find_replica(config: ArrayConfig, name: str) -> tuple[VolumeConfig, PairCon
             fix=f"replicate it first with {command}, or move its store while the array is stopped, and then give the"
             " new path with --file",
         )
-    raise UnknownName(f"{config.site_name} has no volume {name[:80]!r}{suggest_name(name, volumes)}", name)
+    raise UnknownName(f"{config.site_name} has no volume {quote(name)}{suggest_name(name, volumes)}", name)
 
 
 def _find_control(context: Context, pair: str) -> PairControl | None:

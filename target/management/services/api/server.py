@@ -15,6 +15,7 @@ from storage_model.errors import ErrorCode, UserError
 from storage_model.event_marks import STEP
 from storage_model.formats import decode_json, encode_json
 from storage_model.process.listening_sockets import Purpose
+from storage_model.quoting import quote, shorten
 from target.api.progress import Progress
 from target.api.protocol import (
     HTTP_STATUSES,
@@ -118,7 +119,7 @@ class ApiServer:
 
         if (command := self._commands_by_path.get(head.path)) is None:
             fix = f"use the pairvol of the array's version, or see {OPENAPI_PATH}"
-            raise UserError(f"the array has no command {head.path[:60]!r}", fix=fix, code=ErrorCode.NOT_FOUND)
+            raise UserError(f"the array has no command {quote(head.path)}", fix=fix, code=ErrorCode.NOT_FOUND)
         _require_method(head, "POST")
 
         with self._service.running(command, _parse_arguments(body), caller) as running:
@@ -168,7 +169,7 @@ class _WrongMethod(UserError):
     """A request for a path that supports only the method ``allowed``."""
 
     def __init__(self, head: RequestHead, allowed: str) -> None:
-        problem = f"{head.path} does not support the method {head.method[:20]}"
+        problem = f"{head.path} does not support the method {shorten(head.method)}"
         super().__init__(problem, fix=f"use {allowed}", code=ErrorCode.INVALID_REQUEST)
         self.allowed = allowed
 

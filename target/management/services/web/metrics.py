@@ -18,6 +18,7 @@ from prometheus_client.registry import Collector
 from prometheus_client.samples import Sample
 
 from storage_model.pair.states import PairState
+from storage_model.quoting import escape_controls
 from target.api.health_report import ClusterHealth, Health, Kind, ScheduleSummary
 from target.api.site_facts import SnapshotFacts
 from target.scsi.unit.io_statistics import LATENCY_BUCKETS_SECONDS
@@ -101,10 +102,15 @@ def render_metrics(status: Mapping[str, Any], units: Mapping[int, LogicalUnit]) 
 def _render(family: Metric, samples: list[Sample]) -> bytes:
     """Return the HELP and TYPE lines of ``family``, and ``samples``."""
     part = copy(family)
-    part.samples = samples
+    part.samples = [each if all(map(str.isprintable, each.labels.values())) else _escape(each) for each in samples]
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_OneFamily(part))
     return generate_latest(registry)
+
+
+def _escape(sample: Sample) -> Sample:
+    """Escape the labels of ``sample``, because the format is UTF-8, and a path need not be."""
+    return sample._replace(labels={name: escape_controls(value) for name, value in sample.labels.items()})
 
 
 class _OneFamily(Collector):

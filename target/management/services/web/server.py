@@ -15,6 +15,7 @@ from storage_model.errors import UserError
 from storage_model.options.address import Address, is_loopback, parse_host_header
 from storage_model.options.secret import Secret, has_token
 from storage_model.process.listening_sockets import ListeningSocket, Purpose
+from storage_model.quoting import quote
 from target.api.commands.events import Event
 from target.array.array import Array
 from target.array.report import enable_statistics
@@ -145,7 +146,7 @@ class WebServer:
         name = parse_host_header(request.headers.get("Host", "localhost"))
         if config is not None and not config.accepts_host(name):
             fix = "use the IP address, or add the name to http.hosts and run pairvol config reload"
-            return web.Response(status=421, text=f"{name[:255]!a} is not a known name of this web UI: {fix}\n")
+            return web.Response(status=421, text=f"{quote(name)} is not a known name of this web UI: {fix}\n")
 
         if self._token is not None or self._needs_token:  # a reload changes the address before the password
             return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="pairvol", charset="UTF-8"'})

@@ -141,11 +141,11 @@ INVALID_HANDSHAKES: dict[str, tuple[Callable[[], bytes | Frame], str]] = {
     "not json": (lambda: hello_text("versions=1"), "HELLO cannot be read: not JSON"),
     "deep json": (lambda: hello_text("[" * 100_000), "HELLO cannot be read: not JSON"),
     "not an object": (lambda: hello_text("[1, 2]"), "HELLO cannot be read: Expected `object`, got `array`"),
-    "forged log line": (lambda: hello_of(serial="1\n2026-01-01 ERROR"), "array 1?2026-01-01 ERROR is at"),
+    "forged log line": (lambda: hello_of(serial="1\n2026-01-01 ERROR"), r"array 1\n2026-01-01 ERROR is at"),
     "endless serial": (lambda: hello_of(serial="9" * 100_000), "array 999999"),
     "half a character": (
         lambda: hello_of(serial="\ud800"),
-        "array ?",
+        r"array \ud800",
     ),
     "no hello": (lambda: Frame(FrameType.WRITE, 1, 1, 1, 0, 512, payload=bytes(512)), "WRITE before HELLO"),
     "garbage": (lambda: b"GET / HTTP/1.1\r\nHost: array.example.org\r\n\r\n", "not a remote-copy frame"),
