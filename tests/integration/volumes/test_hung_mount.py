@@ -15,6 +15,7 @@ from storage_model.errors import UserError
 from target.array.reload import Reloader
 from target.testing.harness.waiting import wait_until
 from target.volumes import store_access
+from target.volumes.file_volume import FileVolume
 from target.volumes.store_access import StoreUnresponsive, access_store
 from tests.support.array_reload import reload_array, started_array
 from tests.support.hung_mount import hung
@@ -111,6 +112,6 @@ async def test_command_waits_for_a_slow_write_but_not_for_a_hung_one(
     async with running(tmp_path) as array:
         with monkeypatch.context() as patch:
             patch.setattr("target.array.served_volume.SLOW_WRITE_SECONDS", 0.1 if math.isinf(stalled_polls) else 60.0)
-            patch.setattr("target.array.served_volume.is_stalled", lambda store: next(polls) < stalled_polls)
+            patch.setattr(FileVolume, "is_stalled", property(lambda store: next(polls) < stalled_polls))
             with pytest.raises(StoreUnresponsive) if math.isinf(stalled_polls) else nullcontext():
                 await array.volumes["v"].check_responds()
