@@ -216,7 +216,7 @@ def _open_file(config: VolumeConfig, path: Path, size_bytes: int | None, free_sp
     )
 
     regular_file = None if store.is_device else path
-    mount_point = None if store.is_device else next(filter(os.path.ismount, store.real_path.parents), None)
+    mount_point = None if store.is_device else next(filter(os.path.ismount, store.file.real_path.parents), None)
     return Backend(
         store,
         store.volume_id,

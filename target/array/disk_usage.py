@@ -28,11 +28,11 @@ class DiskUsage:
         self._files: dict[FileVolume, _Measurement] = {}
 
     def group_files_by_disk(self) -> dict[int, dict[str, FileVolume]]:
-        """Return the stores that are files or block devices, by ``FileVolume.disk_id`` and then by volume name."""
+        """Return the stores that are files or block devices, by ``OpenFile.disk_id`` and then by volume name."""
         disks: dict[int, dict[str, FileVolume]] = {}
         for name, volume in self._volumes.items():
             if isinstance(volume.store, FileVolume):
-                disks.setdefault(volume.store.disk_id, {})[name] = volume.store
+                disks.setdefault(volume.store.file.disk_id, {})[name] = volume.store
         return disks
 
     async def measure(self) -> None:
@@ -76,9 +76,9 @@ def _measure_files(stores: Iterable[FileVolume]) -> dict[FileVolume, _Measuremen
     """Measure each file that can be examined. Blocks."""
     measured = {}
     for store in stores:
-        if store.is_deleted():
+        if store.file.is_deleted():
             measured[store] = _Measurement(is_deleted=True)
             continue
         with suppress(OSError):
-            measured[store] = _Measurement(count_allocated_bytes(os.stat(store.real_path)))
+            measured[store] = _Measurement(count_allocated_bytes(os.stat(store.file.real_path)))
     return measured

@@ -252,7 +252,9 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         async def measure(files: Mapping[str, FileVolume]) -> None:
             try:
                 path = next(iter(files.values())).path
-                file_bytes.update(await access_store(path, lambda: {name: files[name].file_bytes() for name in files}))
+                file_bytes.update(
+                    await access_store(path, lambda: {name: files[name].file.file_bytes() for name in files})
+                )
             except (StoreUnresponsive, OSError) as error:
                 errors.update(dict.fromkeys(files, UserError.of(error)))
 

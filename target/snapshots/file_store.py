@@ -124,7 +124,7 @@ class SideFileDirectory:
         the loss of a volatile one shows as a wrong checksum.
         """
         for file in filter(self._files.__contains__, files):
-            self.device = file.disk_id
+            self.device = file.file.disk_id
             if file.path.suffix != ".overlay":
                 file.unflushed.clear_lost()
 

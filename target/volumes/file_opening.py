@@ -8,18 +8,82 @@ import shutil
 import stat
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from storage_model.errors import UserError, fix_for_file
 from storage_model.process.atomic_files import sync_parent_directory
 from storage_model.shell import format_command
 from target.volumes.allocation import allocate_missing
+from target.volumes.atomic_write_log import replay_atomic_write
 from target.volumes.block_device import check_device, device_volume_id, is_block_device, is_missing_device
 from target.volumes.file_system import is_open_for_writing
 from target.volumes.image_formats import SIGNATURE_BYTES, check_raw_header
 from target.volumes.path_errors import explain_open_error, explain_read_only_mode
-from target.volumes.volume_identity import read_volume_id
+from target.volumes.volume_identity import ensure_volume_id, read_volume_id
 
 log = logging.getLogger("pairvol.array")
+
+
+class OpenedFile(NamedTuple):
+    """A descriptor that the caller must close. ``is_new`` is True for an empty file, and for each block device."""
+
+    descriptor: int
+    size_bytes: int
+    volume_id: str
+    is_new: bool
+
+
+def open_locked(
+    path: Path, size_bytes: int | None, block_length: int, *, create: bool, read_only: bool, is_thin: bool
+) -> OpenedFile:
+    """Open and lock a store as ``FileVolume.open`` describes, and complete any atomic write. Raises UserError."""
+    if size_bytes is not None and (size_bytes <= 0 or size_bytes % block_length):
+        raise UserError(
+            f"volume file {path}: {size_bytes} bytes are not whole {block_length}-byte blocks",
+            fix=f"give a multiple of {block_length}",
+        )
+    if create and size_bytes is None and not path.exists():
+        raise UserError(f"volume file {path}: a new file needs a size", fix="give one, such as 1G")
+
+    descriptor = open_descriptor(path, create and not read_only, read_only)
+    try:
+        new = os.fstat(descriptor).st_size == 0  # also for each block device, whose size fstat(2) reports as 0
+        size_bytes = lock_and_size(descriptor, path, size_bytes, block_length, create and not read_only, read_only)
+        if not is_thin and not read_only and not is_block_device(path):
+            preallocate(descriptor, path, size_bytes, new)
+
+        # A log beside a new file belongs to an earlier file of that name and must not be replayed.
+        replay_atomic_write(descriptor, path, 0 if new else size_bytes, read_only=read_only)
+        volume_id = ensure_volume_id(descriptor, path, new=new)
+        if new and not is_block_device(path):
+            persist_new_file(descriptor, path)
+    except BaseException:
+        os.close(descriptor)
+        raise
+    return OpenedFile(descriptor, size_bytes, volume_id, new)
+
+
+def open_unlocked(path: Path, block_length: int, *, is_read_only: bool) -> OpenedFile:
+    """Open a store as ``FileVolume.inspect`` describes. Raises UserError or OSError."""
+    try:
+        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+    except OSError as error:
+        raise explain_open_error(path, error.errno, should_create=False, is_read_only=is_read_only) from None
+
+    try:
+        status = os.fstat(descriptor)
+        if stat.S_ISBLK(status.st_mode):
+            size_bytes = check_device(descriptor, path, None, block_length)
+            volume_id = device_volume_id(status.st_rdev)
+        elif stat.S_ISREG(status.st_mode):
+            size_bytes = status.st_size
+            volume_id = (read_volume_id(path, descriptor) or "") if size_bytes else ""
+        else:
+            raise explain_open_error(path, errno.EISDIR, should_create=False, is_read_only=is_read_only)
+        return OpenedFile(descriptor, size_bytes, volume_id, is_new=not status.st_size)
+    except BaseException:
+        os.close(descriptor)
+        raise
 
 
 def open_descriptor(path: Path, create: bool, read_only: bool, *, is_exclusive: bool = True) -> int:

@@ -213,7 +213,7 @@ class Disk:
     def freeze(self, unit: LogicalUnit) -> None:
         store = getattr(unit.volume, "backing", unit.volume)
         assert isinstance(store, FileVolume)
-        self.frozen_descriptor = store._descriptor
+        self.frozen_descriptor = store.file.descriptor
         self._thawed.clear()
 
     def hang(self, unit: LogicalUnit) -> None:
@@ -243,31 +243,32 @@ class MirroredVolume(FileVolume):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self._is_in_memory = False
+        del self.read_now, self.readv_now, self.write_now  # those of the instance would hide the ones below
+        self.file.is_in_memory = False
         self.slow: set[int] = set()
         self.batches: list[tuple[str, int]] = []
         """The kind and the bytes of each accepted batch."""
         self._waiting: list[tuple[Callable[[Any], None], Any]] = []
 
     def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
-        return None if offset_bytes in self.slow else super().read_now(offset_bytes, length_bytes)
+        return None if offset_bytes in self.slow else self._inline.read_now(offset_bytes, length_bytes)
 
     def readv_now(self, offset_bytes: int, buffers: list[memoryview]) -> bool:
-        return offset_bytes not in self.slow and super().readv_now(offset_bytes, buffers)
+        return offset_bytes not in self.slow and self._inline.readv_now(offset_bytes, buffers)
 
     def write_now(self, writes: Writes) -> bool:
         for offset, data in writes:  # later reads see the data, as on the general path
-            os.pwrite(self._descriptor, data, offset)
+            os.pwrite(self.file.descriptor, data, offset)
         return False
 
     def submit_reads(self, extents: Sequence[tuple[int, int]], done: Callable[[Any], None]) -> bool:
-        return self._submit("read", extents, done, [os.pread(self._descriptor, size, at) for at, size in extents])
+        return self._submit("read", extents, done, [os.pread(self.file.descriptor, size, at) for at, size in extents])
 
     def submit_writes(
         self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Any], None], *, fua: bool = False
     ) -> bool:
         for offset, data in () if self.is_declining else writes:
-            os.pwrite(self._descriptor, data, offset)
+            os.pwrite(self.file.descriptor, data, offset)
         return self._submit("FUA" if fua else "write", [(at, len(data)) for at, data in writes], done, None)
 
     def submit_flush(self, done: Callable[[Any], None]) -> bool:

@@ -6,7 +6,7 @@ from typing import cast
 import pytest
 
 from target.runtime.loop_handoff import Handoff, HandoffLoop, current_handoff
-from target.volumes import file_system, file_volume
+from target.volumes import file_system, file_volume, inline_io
 
 
 @pytest.fixture
@@ -17,7 +17,7 @@ def writes_on_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     """
     unwatched = Handoff(cast(HandoffLoop, None))
     unwatched.is_monitor_idle = False
-    monkeypatch.setattr(file_volume, "current_handoff", lambda: current_handoff() or unwatched)
+    monkeypatch.setattr(inline_io, "current_handoff", lambda: current_handoff() or unwatched)
 
 
 @pytest.fixture

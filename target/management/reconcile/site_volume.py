@@ -318,7 +318,7 @@ class SiteVolume:
 
         try:
             if isinstance(store, FileVolume) and not store.is_device:
-                await access_store(store.path, store.erase_now, CHANGE_TIMEOUT_SECONDS)
+                await access_store(store.path, store.file.erase_now, CHANGE_TIMEOUT_SECONDS)
             return not isinstance(store, RbdVolume) or await store.discard_for(_DISCARD_SECONDS)
         except (VolumeError, OSError) as error:
             problem = f"volume {self.name} cannot be erased: {str(error) or 'its store does not respond'}"
@@ -501,7 +501,7 @@ def _find_volume(config: ArrayConfig, name: str) -> VolumeConfig | None:
 
 async def _measure(store: BackingStore) -> tuple[int, bool]:
     if isinstance(store, FileVolume):
-        return await access_store(store.path, store.file_bytes), not store.is_device
+        return await access_store(store.path, store.file.file_bytes), not store.is_device
     if isinstance(store, NetworkVolume):
         return store.backing_bytes, isinstance(store, RbdVolume)
     return store.size_bytes, True

@@ -22,6 +22,7 @@ from target.health.monitor import HealthMonitor
 from target.scsi.unit.task import ScsiTask, TaskOutcome, TaskResult
 from target.testing.harness.waiting import wait_until
 from target.volumes.file_volume import FileVolume
+from target.volumes.inline_io import InlineIo
 from tests.support.array_reload import reload_array, started_array
 from tests.support.broker import start_broker
 from tests.support.cdbs import pr_out_cdb, write_cdb
@@ -126,7 +127,7 @@ async def test_pair_is_added_only_after_in_flight_writes_complete(
         await write(volume, offset_bytes, data, fua=fua)
 
     monkeypatch.setattr(FileVolume, "write", slowly)
-    monkeypatch.setattr(FileVolume, "write_now", lambda *_: False)
+    monkeypatch.setattr(InlineIo, "admit", lambda *_: None)
     monkeypatch.setattr(served_volume, "DRAIN_TIMEOUT_SECONDS", 0.05)
     await register(array)  # clears the unit attention
     await register(array, key=0)

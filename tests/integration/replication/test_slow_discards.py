@@ -21,7 +21,7 @@ def test_slow_store_at_either_site_gets_one_piece_at_a_time(
     sites = active_active_pair_factory(size=str(VOLUME_BYTES))
     volume = getattr(sites, slow_site).pairs[0].replica.volume
     assert isinstance(volume, SnapshotVolume) and isinstance(volume.backing, FileVolume)
-    volume.backing.is_unmap_proportional = True
+    volume.backing._zeroing.is_unmap_proportional = True
 
     lengths = []
     unmap = volume.backing.unmap

@@ -29,7 +29,7 @@ from target.scsi.unit.task import ScsiTask
 from target.snapshots.file_store import SideFileDirectory
 from target.snapshots.rollback import SnapshotRollback
 from target.testing.harness.waiting import wait_until
-from target.volumes.file_volume import FileVolume
+from target.volumes.blocking_io import BlockingIo
 from target.volumes.volume_identity import advance_stamp, read_stamp
 from tests.support.array_reload import reload_array
 from tests.support.loop_device import AttachLoop
@@ -363,12 +363,12 @@ async def test_write_that_hangs_in_a_side_file_counts_as_a_stall_of_the_volume(
 ) -> None:
     """Health, a reload and the shutdown must notice it, although no write reaches the volume's own file."""
 
-    def hang(file: FileVolume, *arguments: Any) -> None:
+    def hang(file: BlockingIo, *arguments: Any) -> None:
         resumed.wait()
         write_all(file, *arguments)
 
     resumed = threading.Event()
-    write_all = FileVolume._write_all
+    write_all = BlockingIo.pwrite
     monkeypatch.setattr("target.volumes.file_volume._HUNG_SECONDS", 0.0)
     monkeypatch.setattr("target.volumes.file_volume.is_on_memory_fs", lambda _: False)
     async with running(tmp_path) as array:
@@ -376,7 +376,7 @@ async def test_write_that_hangs_in_a_side_file_counts_as_a_stall_of_the_volume(
         data = OLD * (SIZE_BYTES // len(OLD))
         await volume.write(0, data)
         await array.snapshots.create(["v"], "v", "s")
-        monkeypatch.setattr(FileVolume, "_write_all", hang)
+        monkeypatch.setattr(BlockingIo, "pwrite", hang)
         write = asyncio.create_task(volume.write(0, data))
         try:
             await wait_until(lambda: array.volumes["v"].is_stalled, what="the stall")

@@ -14,7 +14,7 @@ import pytest
 
 from storage_model.volume import VolumeError
 from target.backup.vault.directory import VaultDirectory
-from target.volumes import file_volume
+from target.volumes import file_zeroing
 from target.volumes.file_volume import FileVolume
 from tests.support.loop_device import MakeDevice, failing_writes, loop_devices, memory_devices  # noqa: F401 - a fixture
 
@@ -109,7 +109,7 @@ async def test_failed_fua_write_leaves_no_lost_data_in_the_cache(store: Store, p
 async def test_failed_atomic_write_leaves_no_lost_data_in_the_cache(file: Store, tmp_path: Path) -> None:
     """The rollback writes the unflushed data again, and fails too."""
     volume = await open_with_old_data(file)
-    volume.real_path = tmp_path / "v.img"  # puts the atomic write log on a disk that works
+    volume.file.real_path = tmp_path / "v.img"  # puts the atomic write log on a disk that works
     await volume.write(0, NEW)
     with file.failing(), pytest.raises(VolumeError):
         await volume.write_atomic(0, b"a" * 4096)
@@ -134,7 +134,7 @@ async def test_lost_block_is_evicted_from_a_folio_that_is_dirty_again(store: Sto
 async def test_page_that_is_in_use_is_evicted_after_its_release(store: Store) -> None:
     volume = await open_with_old_data(store)
     receiver, sender = os.pipe()
-    os.sendfile(sender, volume._descriptor, 0, 4096)
+    os.sendfile(sender, volume.file.descriptor, 0, 4096)
     await lose_a_write(store, volume)
     await volume.read(MIB, 4096)
     os.close(receiver)
@@ -188,10 +188,10 @@ async def test_failed_punch_does_not_bring_back_older_data(
     """The punch drops the unflushed page before it fails. The failure is a real refusal, reported as EIO."""
     device = Store(make_device(8, can_zero=False), Path())
     volume = await open_with_old_data(device)
-    os.posix_fadvise(volume._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)  # gives the next write a folio of its own
+    os.posix_fadvise(volume.file.descriptor, 0, 0, os.POSIX_FADV_DONTNEED)  # gives the next write a folio of its own
     await volume.write(4096, NEW)
     with monkeypatch.context() as patch, suppress(VolumeError):
-        patch.setattr(file_volume, "has_write_zeroes", lambda number: True)
+        patch.setattr(file_zeroing, "has_write_zeroes", lambda number: True)
         patch.setattr(ctypes, "get_errno", lambda: errno.EIO)
         await volume.unmap(512, 8192)
     await volume.flush()
@@ -212,7 +212,7 @@ async def test_first_unmap_without_write_zeroes_reaches_the_disk(
         writer.write(OLD * 16)
     volume = FileVolume.open(store.path, is_thin=is_thin)
     if not is_refusal_known:
-        monkeypatch.setattr(file_volume, "has_write_zeroes", lambda number: True)
+        monkeypatch.setattr(file_zeroing, "has_write_zeroes", lambda number: True)
 
     await volume.read(0, 4096)
     await volume.unmap(512, 3072)
@@ -226,7 +226,7 @@ async def test_device_frees_space_again_when_write_zeroes_returns(
 ) -> None:
     volume = await open_with_old_data(device)
     with monkeypatch.context() as patch:
-        patch.setattr(file_volume, "has_write_zeroes", lambda number: False)
+        patch.setattr(file_zeroing, "has_write_zeroes", lambda number: False)
         await volume.unmap(0, SIZE)
         await volume.flush()
     assert 0 < device.backing.stat().st_blocks * 512 < MIB
@@ -241,7 +241,7 @@ async def test_unmap_after_a_writeback_error_allocates_no_empty_regions(
 ) -> None:
     """A resync after a full thin pool must not fill the pool again. It must still replace lost zeros."""
     volume = await open_with_old_data(device)
-    monkeypatch.setattr(volume, "_can_unmap", False)
+    monkeypatch.setattr(volume._zeroing, "_can_unmap", False)
     with device.failing():
         await volume.unmap(0, SIZE)
         with pytest.raises(VolumeError):

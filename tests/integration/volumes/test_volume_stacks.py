@@ -5,7 +5,7 @@ import os
 import pytest
 
 from target.volume import Volume
-from target.volumes import file_system, file_volume
+from target.volumes import file_system, file_volume, inline_io
 from target.volumes.file_volume import FileVolume
 from target.volumes.memory_volume import MemoryVolume
 from tests.support import handoff_loop
@@ -32,7 +32,7 @@ async def test_all_methods_agree_on_memory(layers):
 def test_all_methods_agree_on_a_file(tmp_path, monkeypatch, kind, layers):
     monkeypatch.setattr(file_volume, "is_on_memory_fs", lambda descriptor: kind == "tmpfs")
     monkeypatch.setattr(file_system, "read_cached", os.preadv)  # not every file system has RWF_NOWAIT
-    monkeypatch.setattr(file_volume, "_STALL_SECONDS", 60.0)  # a busy machine must not divert the writes to threads
+    monkeypatch.setattr(inline_io, "_STALL_SECONDS", 60.0)  # a busy machine must not divert the writes to threads
 
     async def main(_):
         store = FileVolume.open(tmp_path / "v.img", USED_BYTES, create=True, is_thin=kind != "full")

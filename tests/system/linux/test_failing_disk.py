@@ -31,8 +31,8 @@ async def test_flush_fails_until_lost_writes_are_rewritten(disk: FailingDisk) ->
     disk.fail()
     await volume.write(LATE, PAGE)
     with pytest.raises(OSError, match=r"No space left|Input/output error"):
-        os.fdatasync(volume._descriptor)  # a concurrent flush consumes the error
-    os.fdatasync(volume._descriptor)  # the kernel reports the error only once
+        os.fdatasync(volume.file.descriptor)  # a concurrent flush consumes the error
+    os.fdatasync(volume.file.descriptor)  # the kernel reports the error only once
     for _ in range(2):
         with pytest.raises(VolumeError):
             await volume.flush()
@@ -41,7 +41,7 @@ async def test_flush_fails_until_lost_writes_are_rewritten(disk: FailingDisk) ->
         await volume.flush()
     await volume.write(LATE, PAGE)
     await volume.flush()
-    os.posix_fadvise(volume._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)  # force the reads to come from the disk
+    os.posix_fadvise(volume.file.descriptor, 0, 0, os.POSIX_FADV_DONTNEED)  # force the reads to come from the disk
     assert await volume.read(LATE, 4096) == await volume.read(0, 4096) == PAGE
     await volume.close()
 
@@ -52,8 +52,8 @@ async def test_writes_lost_by_a_killed_array_fail_flushes_after_restart(disk: Fa
     await volume.flush()
     disk.fail()
     await volume.write(LATE, PAGE)
-    os.close(volume._descriptor)  # close without a flush, as process exit does
-    volume._errors.close()
+    os.close(volume.file.descriptor)  # close without a flush, as process exit does
+    volume._losses.errors.close()
     if written_back:
         os.sync()  # simulate background writeback while the file is closed
     later = FileVolume.open(disk.directory / "v.img", SIZE)

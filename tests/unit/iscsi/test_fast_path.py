@@ -459,17 +459,21 @@ class HalfCachedVolume(FileVolume):
     A miss lets later writes overtake the read, so all writes store the data that the volume already has.
     """
 
+    def __init__(self, *arguments, **options):
+        super().__init__(*arguments, **options)
+        del self.read_now, self.readv_now, self.write_now  # those of the instance would hide the ones below
+
     def write_now(self, writes: Writes) -> bool:
-        return super().write_now([(offset, CONTENT[offset : offset + len(data)]) for offset, data in writes])
+        return self._inline.write_now([(offset, CONTENT[offset : offset + len(data)]) for offset, data in writes])
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         await super().write(offset_bytes, CONTENT[offset_bytes : offset_bytes + len(data)], fua=fua)
 
     def readv_now(self, offset_bytes: int, places: list[memoryview]) -> bool:
-        return offset_bytes // PAGE % 3 > 0 and super().readv_now(offset_bytes, places)
+        return offset_bytes // PAGE % 3 > 0 and self._inline.readv_now(offset_bytes, places)
 
     def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
-        return super().read_now(offset_bytes, length_bytes) if offset_bytes // PAGE % 3 else None
+        return self._inline.read_now(offset_bytes, length_bytes) if offset_bytes // PAGE % 3 else None
 
 
 @pytest.mark.parametrize("digests", [(False, False), (True, True)])

@@ -295,7 +295,9 @@ async def test_truncated_volume_file_ends_the_connection_without_internal_error(
     host: PortalClient, volume: FileVolume, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     os.truncate(volume.path, 4096)
-    monkeypatch.setattr(volume, "file_range_now", lambda offset, length: FileRange(volume._descriptor, offset, length))
+    monkeypatch.setattr(
+        volume, "file_range_now", lambda offset, length: FileRange(volume.file.descriptor, offset, length)
+    )
     host.send(read_blocks(2, 1024, MIN_ZERO_COPY_BYTES // BLOCK))
     with pytest.raises((EOFError, ConnectionResetError)):
         await host.receive()

@@ -107,8 +107,8 @@ async def crash(path, monkeypatch, after):
         volume = open_volume(path)
         with pytest.raises(PowerFailure):
             await volume.write_atomic(OFFSET, NEW)
-    descriptor = volume._descriptor
-    volume._descriptor = -1
+    descriptor = volume.file.descriptor
+    volume.file.descriptor = -1
     volume._workers.shut_down()
     volume._atomic_log.thread.shut_down()
     os.close(volume._atomic_log._descriptor)

@@ -42,7 +42,7 @@ async def test_unmap_writes_zeros_if_the_device_cannot_discard(
     attach_loop: AttachLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     volume = FileVolume.open(attach_loop())
-    monkeypatch.setattr(volume, "_can_unmap", False)
+    monkeypatch.setattr(volume._zeroing, "_can_unmap", False)
     await volume.write(0, b"x" * 8192)
     await volume.unmap(512, 4096)
     assert await volume.read(0, 8192) == b"x" * 512 + bytes(4096) + b"x" * 3584
@@ -68,7 +68,7 @@ async def test_volume_cannot_be_larger_than_the_device(attach_loop: AttachLoop) 
     with pytest.raises(UserError, match=f"{device}: it has {SIZE} bytes, not the {2 * SIZE} of the volume"):
         FileVolume.open(device, 2 * SIZE, create=True)
     volume = FileVolume.open(device, SIZE // 2, create=True)
-    assert volume.size_bytes == SIZE // 2 and volume.file_bytes() == SIZE
+    assert volume.size_bytes == SIZE // 2 and volume.file.file_bytes() == SIZE
     with pytest.raises(UserError, match=f"{device}: cannot grow from {SIZE} to {2 * SIZE} bytes"):
         await volume.grow(2 * SIZE)
     await volume.grow(SIZE)
@@ -124,7 +124,7 @@ async def test_no_io_runs_on_the_event_loop_during_a_discard(
     volume = FileVolume.open(attach_loop())
     await volume.write(SIZE - 4096, b"x" * 4096)
     has_recovered = threading.Event()
-    monkeypatch.setattr(volume, "_punch_hole", lambda *_: has_recovered.wait(30))
+    monkeypatch.setattr(volume._zeroing, "_punch_hole", lambda *_: has_recovered.wait(30))
 
     discard = asyncio.create_task(volume.unmap(0, 4096))
     await asyncio.sleep(0)
@@ -157,11 +157,11 @@ async def test_miss_on_the_event_loop_sends_the_device_no_request(attach_loop: A
     """Such a request would wait if the queue of a hung device were full."""
     device = attach_loop()
     volume = FileVolume.open(device)
-    volume._cache.evict(0, SIZE)
+    volume.file.cache.evict(0, SIZE)
     assert volume.read_now(SIZE // 2, 4096) is None
     assert not volume.readv_now(SIZE // 2, [memoryview(bytearray(4096))])
-    assert not volume._cache.has_partial_pages(SIZE // 2, 512)
-    assert volume._cache._count_missing_pages(SIZE // 2, 4096) != 0
+    assert not volume.file.cache.has_partial_pages(SIZE // 2, 512)
+    assert volume.file.cache._count_missing_pages(SIZE // 2, 4096) != 0
 
     await volume.read(SIZE // 2, 4096)
     assert volume.read_now(SIZE // 2, 4096) == bytes(4096)

@@ -73,7 +73,7 @@ async def test_sparse_file_opened_as_full_is_allocated_and_keeps_its_data(tmp_pa
 @pytest.mark.parametrize("is_thin", [True, False])
 async def test_unmap_without_hole_punching_writes_zeros(tmp_path, monkeypatch, is_thin):
     volume = FileVolume.open(tmp_path / "v.img", SIZE, create=True, is_thin=is_thin)
-    monkeypatch.setattr(volume, "_can_unmap", False)
+    monkeypatch.setattr(volume._zeroing, "_can_unmap", False)
     await volume.write(0, b"x" * 8192)
     await volume.unmap(512, 4096)
     assert await volume.read(0, 8192) == b"x" * 512 + bytes(4096) + b"x" * 3584
@@ -83,7 +83,7 @@ async def test_unmap_without_hole_punching_writes_zeros(tmp_path, monkeypatch, i
 async def test_unmap_without_hole_punching_allocates_no_space(tmp_path, monkeypatch):
     """A thin LV cannot punch holes. Writing zeros over its holes would fill the pool during an initial copy."""
     volume = FileVolume.open(tmp_path / "v.img", 8 << 20, create=True)
-    monkeypatch.setattr(volume, "_can_unmap", False)
+    monkeypatch.setattr(volume._zeroing, "_can_unmap", False)
     await volume.write(3 << 20, b"x" * 512)
     await volume.unmap(0, 8 << 20)
     assert await volume.read(3 << 20, 512) == bytes(512)
@@ -218,7 +218,7 @@ async def test_written_zeros_replace_data_and_take_space(tmp_path, monkeypatch, 
     volume = FileVolume.open(tmp_path / "v.img", 4 * SIZE, create=True, is_thin=is_thin)
     await volume.write(0, b"x" * SIZE)
     if not has_fallocate:
-        monkeypatch.setattr("target.volumes.file_volume._LIBC", SimpleNamespace(fallocate=lambda *_: -1))
+        monkeypatch.setattr("target.volumes.file_zeroing._LIBC", SimpleNamespace(fallocate=lambda *_: -1))
     await volume.write_zeros(512, 4 * SIZE - 512)
     await volume.flush()
     assert await volume.read(0, 4 * SIZE) == b"x" * 512 + bytes(4 * SIZE - 512)
@@ -232,7 +232,7 @@ async def test_written_zeros_replace_data_and_take_space(tmp_path, monkeypatch, 
 async def test_punch_that_fails_with_an_io_error_is_replaced_by_zeros(volume, monkeypatch):
     """The file system may already have dropped the unflushed writes of the range."""
     await volume.write(0, b"x" * 8192)
-    monkeypatch.setattr("target.volumes.file_volume._LIBC", SimpleNamespace(fallocate=lambda *_: -1))
+    monkeypatch.setattr("target.volumes.file_zeroing._LIBC", SimpleNamespace(fallocate=lambda *_: -1))
     monkeypatch.setattr(ctypes, "get_errno", lambda: errno.EIO)
     await volume.unmap(0, 4096)
     monkeypatch.undo()
@@ -242,7 +242,7 @@ async def test_punch_that_fails_with_an_io_error_is_replaced_by_zeros(volume, mo
 
 async def test_long_run_of_zeros_is_not_written_as_data(tmp_path, monkeypatch):
     volume = FileVolume.open(tmp_path / "v.img", 4 * SIZE, create=True)
-    monkeypatch.setattr("target.volumes.file_volume._LIBC", SimpleNamespace(fallocate=lambda *_: 0))
+    monkeypatch.setattr("target.volumes.file_zeroing._LIBC", SimpleNamespace(fallocate=lambda *_: 0))
     await volume.write_zeros(0, 4 * SIZE)
     assert os.stat(volume.path).st_blocks == 0
     await volume.close()

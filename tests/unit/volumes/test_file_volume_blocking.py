@@ -12,7 +12,7 @@ import pytest
 
 from storage_model.volume import MediumFailure
 from target.runtime import eager
-from target.volumes import file_volume
+from target.volumes import file_volume, inline_io
 from target.volumes.file_system import RWF_NOWAIT, PageCache, is_on_memory_fs
 from target.volumes.file_volume import FileVolume
 from tests.support import handoff_loop
@@ -253,21 +253,21 @@ async def test_partial_page_write_takes_a_thread_without_rwf_nowait(disk, calls)
 
 
 async def test_writes_move_to_threads_while_the_disk_throttles_writers(disk, calls, monkeypatch):
-    monkeypatch.setattr(file_volume, "_STALL_SECONDS", -1.0)  # every write is a slow one
+    monkeypatch.setattr(inline_io, "_STALL_SECONDS", -1.0)  # every write is a slow one
     sleeps = iter(range(100))
-    monkeypatch.setattr(file_volume, "_voluntary_switches", lambda: next(sleeps))
+    monkeypatch.setattr(inline_io, "_voluntary_switches", lambda: next(sleeps))
     for _ in range(3):
         await write_in_callback(disk, 0, b"a" * 4096)
     # It takes two slow writes to switch to threads.
     assert calls.take() == [("pwrite", True), ("pwrite", True), ("pwrite", False)]
-    monkeypatch.setattr(file_volume, "monotonic", lambda: float("inf"))
+    monkeypatch.setattr(inline_io, "monotonic", lambda: float("inf"))
     await write_in_callback(disk, 0, b"a" * 4096)
     assert calls.take() == [("pwrite", True)]
 
 
 async def test_preempted_write_does_not_move_writes_to_threads(disk, calls, monkeypatch):
-    monkeypatch.setattr(file_volume, "_STALL_SECONDS", -1.0)
-    monkeypatch.setattr(file_volume, "_voluntary_switches", lambda: 7)
+    monkeypatch.setattr(inline_io, "_STALL_SECONDS", -1.0)
+    monkeypatch.setattr(inline_io, "_voluntary_switches", lambda: 7)
     for _ in range(4):
         await write_in_callback(disk, 0, b"a" * 4096)
     assert calls.take() == [("pwrite", True)] * 4

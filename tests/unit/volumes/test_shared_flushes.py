@@ -10,7 +10,7 @@ from queue import SimpleQueue
 import pytest
 
 from storage_model.volume import MediumFailure, SpaceExhausted
-from target.volumes import file_volume, shared_flushes, write_back_errors
+from target.volumes import blocking_io, file_volume, shared_flushes, write_back_errors
 from target.volumes.file_volume import FileVolume
 from target.volumes.flush_predictor import MIN_CONFIDENCE
 from target.volumes.shared_flushes import BACKLOG_BYTES, BACKLOG_WRITES, MAX_CONCURRENT_FLUSHES
@@ -38,7 +38,7 @@ class GatedDisk:
         self._started: asyncio.Queue[Sync] = asyncio.Queue()
         self._is_open = threading.Event()
         monkeypatch.setattr(os, "fdatasync", self._sync)
-        monkeypatch.setattr(file_volume, "write_durably", self._write_durably)
+        monkeypatch.setattr(blocking_io, "write_durably", self._write_durably)
 
     async def next_sync(self) -> Sync:
         return await asyncio.wait_for(self._started.get(), 10)
@@ -348,7 +348,7 @@ async def test_flush_after_a_durable_write_goes_to_the_disk_only_for_other_data(
 @pytest.mark.parametrize("is_aborted", [False, True])
 async def test_flush_covers_the_readable_data_of_an_unfinished_durable_write(volume, disk, monkeypatch, is_aborted):
     may_return = threading.Event()
-    monkeypatch.setattr(file_volume, "write_durably", lambda *arguments: may_return.wait(10) and os.pwrite(*arguments))
+    monkeypatch.setattr(blocking_io, "write_durably", lambda *arguments: may_return.wait(10) and os.pwrite(*arguments))
     disk.open()
     await volume.flush()
     writing = asyncio.create_task(volume.write_through(0, PAGE))

@@ -17,7 +17,7 @@ async def test_a_thin_file_grows_with_a_hole(tmp_path: Path) -> None:
     volume = FileVolume.open(tmp_path / "v", MIB, create=True)
     await volume.write(0, b"x" * 4096)
     await volume.grow(2 * MIB)
-    assert volume.size_bytes == volume.file_bytes() == os.path.getsize(tmp_path / "v") == 2 * MIB
+    assert volume.size_bytes == volume.file.file_bytes() == os.path.getsize(tmp_path / "v") == 2 * MIB
     assert bytes(await volume.read(2 * MIB - 512, 512)) == bytes(512)
     assert os.stat(tmp_path / "v").st_blocks * 512 < MIB
     assert bytes(await volume.read(0, 4096)) == b"x" * 4096
@@ -27,9 +27,9 @@ async def test_a_thin_file_grows_with_a_hole(tmp_path: Path) -> None:
 async def test_file_enlarged_externally_is_adopted_by_grow(tmp_path: Path) -> None:
     volume = FileVolume.open(tmp_path / "v", MIB, create=True)
     os.truncate(tmp_path / "v", 3 * MIB)
-    assert (volume.size_bytes, volume.file_bytes()) == (MIB, 3 * MIB)
+    assert (volume.size_bytes, volume.file.file_bytes()) == (MIB, 3 * MIB)
     await volume.grow(3 * MIB)
-    assert volume.size_bytes == volume.file_bytes() == 3 * MIB
+    assert volume.size_bytes == volume.file.file_bytes() == 3 * MIB
     await volume.close()
 
 
@@ -65,7 +65,7 @@ async def test_a_growth_that_fails_changes_nothing(
     monkeypatch.setattr(os, "ftruncate", too_large)
     with pytest.raises(UserError, match=f"{tmp_path / 'v'}: cannot"):
         await volume.grow((1 << 63) - 512)
-    assert volume.size_bytes == volume.file_bytes() == MIB
+    assert volume.size_bytes == volume.file.file_bytes() == MIB
     await volume.close()
 
 
@@ -79,7 +79,7 @@ async def test_growth_without_disk_space_fails_and_changes_nothing(
     monkeypatch.setattr(os, "posix_fallocate", no_space)
     with pytest.raises(UserError, match="No space left"):
         await volume.grow(2 * MIB)
-    assert volume.size_bytes == volume.file_bytes() == MIB
+    assert volume.size_bytes == volume.file.file_bytes() == MIB
     await volume.close()
 
 

@@ -129,7 +129,7 @@ async def test_close_fails_while_writes_are_lost(tmp_path, monkeypatch, disk):
     disk.errors = [errno.EIO]
     await fails(volume.flush())
     await fails(volume.close(), 8192)
-    FileVolume.open(tmp_path / "v.img", SIZE)._errors.close()
+    FileVolume.open(tmp_path / "v.img", SIZE)._losses.errors.close()
 
 
 async def test_flush_detects_an_error_that_a_concurrent_call_consumed(volume, monkeypatch):

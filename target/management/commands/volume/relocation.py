@@ -80,7 +80,7 @@ async def try_relocate(context: Context, name: str, location: str) -> VolumeMove
 async def _check_is_served_from(volume: ServedVolume, current: Store, wanted: Store) -> None:
     """Raise UserError unless an online volume already uses the store ``wanted``, and that still exists."""
     name = volume.name
-    if isinstance(volume.store, FileVolume) and await access_store(volume.store.path, volume.store.is_deleted):
+    if isinstance(volume.store, FileVolume) and await access_store(volume.store.path, volume.store.file.is_deleted):
         raise UserError(f"volume {name} is being served from the deleted file {current.location}", fix=DELETED_FILE_FIX)
     if wanted != current:
         raise UserError(

@@ -248,7 +248,7 @@ async def _check_erasable(context: Context, volume: SiteVolume) -> None:
     elif served.backend.regular_file is None:
         problem = f"--erase deletes only regular files and RBD images, and volume {volume.name} has neither"
         raise UserError(problem, fix="omit the option")
-    elif isinstance(store := served.store, FileVolume) and not await access_store(store.path, store.is_at_path):
+    elif isinstance(store := served.store, FileVolume) and not await access_store(store.path, store.file.is_at_path):
         raise UserError(f"{store.path} is no longer the file of volume {volume.name}", fix="omit --erase")
 
 

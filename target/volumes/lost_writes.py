@@ -1,0 +1,101 @@
+"""The writes that a file has lost to writeback errors. [IO]
+
+Linux reports a writeback error only once and then discards the data. After such an error, every flush and FUA write
+fails until all possibly lost ranges have been rewritten (``unflushed_writes``). The ranges that a killed predecessor
+process left unflushed are unknown, so an error in the first flush after startup affects the whole volume.
+
+After a failed writeback or fallocate(2), the page cache can differ from the disk. The affected ranges are evicted
+before any further I/O (``stale_pages``), so a read returns only data that the disk has or will get.
+"""
+
+import logging
+
+from storage_model.volume import MediumFailure
+from target.volumes.open_file import OpenFile
+from target.volumes.stale_pages import StalePages
+from target.volumes.unflushed_writes import Range, UnflushedWrites
+from target.volumes.write_back_errors import WriteBackErrors
+
+log = logging.getLogger("pairvol.array")
+
+
+class LostWrites:
+    """The unflushed and the lost ranges of ``file``, the kernel's errors that lose them, and their stale pages."""
+
+    def __init__(self, file: OpenFile) -> None:
+        self._file = file
+        self.errors = WriteBackErrors(file.descriptor)
+        self._errors_seen = 0
+        self.stale_pages = StalePages(file.descriptor, self.errors, file.inline_blockers)
+        self.unflushed = UnflushedWrites(self.invalidate_cache)
+        self.needs_first_flush = False
+        """True until a flush has shown whether the previous process's writes have reached the disk."""
+
+    def track_inherited_writes(self) -> None:
+        """At open, treat the whole volume as unflushed, because a previous process may have left dirty pages.
+
+        This is skipped in the usual case that the kernel reports no dirty pages and no writeback error for the file.
+        """
+        if self._file.is_in_memory:
+            return
+        errors = self.errors
+        errors.run_and_check(lambda: None)  # collect an unreported writeback error, whose pages look clean
+        if errors.count or not errors.has_probe or not self._file.cache.is_clean(self._file.size_bytes):
+            self.unflushed.record_write(0, self._file.size_bytes)
+            self.needs_first_flush = True
+            self.collect_errors()
+
+    def on_flushed(self, number: int) -> None:
+        """Record that the flush ``number`` has succeeded. Raises MediumFailure if earlier writes are still lost."""
+        self.unflushed.end_flush(number)
+        self.needs_first_flush = False
+        self.raise_if_any()
+
+    def clear(self) -> bool:
+        """Forget the lost ranges, and discard pending writeback errors. Return True if there were any of either."""
+        self.errors.drain()
+        self.collect_errors()
+        had_lost_writes = bool(self.unflushed.lost_ranges)
+        self.unflushed.clear_lost()
+        return had_lost_writes
+
+    def collect_errors(self) -> None:
+        """If the kernel has reported a new writeback error, mark all unflushed ranges as lost. Log the first loss."""
+        if self._errors_seen != self.errors.count:
+            self._errors_seen = self.errors.count
+            had_lost_writes = bool(self.unflushed.lost_ranges)
+            is_inherited = self.needs_first_flush
+            self.unflushed.mark_all_lost(self._file.size_bytes)
+            self.needs_first_flush = False
+
+            lost = self.unflushed.lost_ranges
+            if had_lost_writes or not lost:
+                return
+
+            if is_inherited:
+                log.error(
+                    "%s: writeback of data from before this start failed; any block may be lost, and"
+                    " every flush fails until hosts or FORMAT UNIT rewrite the whole volume, or an"
+                    " operator accepts the loss (see pairvol health)",
+                    self._file.path,
+                )
+                return
+            log.error(
+                "%s: writeback failed; %d bytes in %d ranges may be lost, and every flush fails until hosts or"
+                " FORMAT UNIT rewrite them",
+                self._file.path,
+                sum(length for _, length in lost),
+                len(lost),
+            )
+
+    def invalidate_cache(self, ranges: list[Range]) -> None:
+        if not self._file.is_in_memory:  # there, the cache is the disk
+            self.stale_pages.add(ranges)
+
+    def raise_if_any(self) -> None:
+        """Raise MediumFailure while any range is lost."""
+        lost = self.unflushed.lost_ranges
+        if lost:
+            raise MediumFailure(
+                f"{self._file.path}: unflushed writes were lost in a writeback error", offset_bytes=lost[0][0]
+            )

@@ -1,0 +1,127 @@
+"""The I/O of a file that runs in worker threads, and the record of what it may have changed. [IO]"""
+
+from collections.abc import Callable
+from functools import partial
+from time import monotonic
+from typing import TypeVar
+
+from storage_model.volume import MediumFailure, VolumeError
+from target.runtime.worker_threads import WorkerThreads
+from target.volumes.blocking_io import to_volume_error
+from target.volumes.dead_handles import FileHandle, read_death
+from target.volumes.lost_writes import LostWrites
+from target.volumes.open_file import OpenFile
+
+_T = TypeVar("_T")
+
+
+class ThreadedIo:
+    """The blocking work on ``file``, by default in one of the ``workers``. The coroutines raise VolumeError.
+
+    A thread outlasts an aborted command, so the thread itself records the end of a write. ``on_written`` is called
+    after each write that is not durable yet.
+    """
+
+    def __init__(
+        self,
+        file: OpenFile,
+        workers: WorkerThreads,
+        handle: FileHandle,
+        losses: LostWrites,
+        on_written: Callable[[], None] | None,
+    ) -> None:
+        self._file = file
+        self._workers = workers
+        self._handle = handle
+        self._losses = losses
+        self._on_written = on_written
+        self._changing_since: dict[Callable[[], None], float] = {}  # by write: when it was queued or started
+        self._durable_writes: set[Callable[[], None]] = set()  # queued or running
+
+    @property
+    def is_writing(self) -> bool:
+        """True while a write is queued for a thread or runs there, even one that no coroutine awaits."""
+        return bool(self._changing_since or self._durable_writes)
+
+    def has_write_older_than(self, seconds: float) -> bool:
+        """Return True if a write that is not durable has been queued, or running, for longer."""
+        writes = self._changing_since.copy()
+        return bool(writes) and monotonic() - min(writes.values()) > seconds
+
+    async def modify(self, offset_bytes: int, length_bytes: int, work: Callable[[], None]) -> None:
+        """Run a write or unmap in a worker thread, and track its range as unflushed."""
+        self._handle.raise_if_dead()  # a write that never begins is not lost
+        unflushed = self._losses.unflushed
+        unflushed.record_write(offset_bytes, length_bytes)
+        losses = unflushed.loss_count
+        self._changing_since[work] = monotonic()  # other volumes may occupy all threads of the disk
+        try:
+            await self.run(partial(self._run_change, work), writes=True)
+        except VolumeError:
+            self._changing_since.pop(work, None)  # it may not have reached a thread
+            raise
+        unflushed.end_write(offset_bytes, length_bytes, losses)
+        if self._on_written is not None:
+            self._on_written()
+
+    async def modify_durably(
+        self, offset_bytes: int, length_bytes: int, work: Callable[[], None], threads: WorkerThreads | None = None
+    ) -> None:
+        """Run a durable write, such as one with FUA, in a worker thread.
+
+        Like a flush, it raises MediumFailure while any range of the volume is lost to a writeback error.
+        """
+
+        def run_and_end() -> None:
+            try:
+                work()
+            finally:
+                self._durable_writes.discard(work)  # here, because the thread outlasts an aborted command
+
+        self._handle.raise_if_dead()
+        unflushed = self._losses.unflushed
+        losses = unflushed.loss_count
+        unflushed.awaited_durable.append((offset_bytes, length_bytes))
+        self._durable_writes.add(work)
+
+        try:
+            await self.run(run_and_end, writes=True, threads=threads)
+        except BaseException as error:
+            unflushed.end_write(offset_bytes, length_bytes, losses)  # its data may be only in the page cache
+            if isinstance(error, VolumeError):
+                self._durable_writes.discard(work)  # it may not have reached a thread
+            raise
+        finally:
+            self._losses.collect_errors()
+            unflushed.awaited_durable.remove((offset_bytes, length_bytes))
+
+        unflushed.end_write(offset_bytes, length_bytes, losses, is_durable=True)
+        self._losses.raise_if_any()
+
+    async def run(self, work: Callable[[], _T], *, writes: bool, threads: WorkerThreads | None = None) -> _T:
+        """Return the result of ``work``, after evicting any stale pages. After an error, test the handle."""
+        if self._file.descriptor < 0:
+            raise MediumFailure(f"{self._file.path} is closed")
+        if self._handle.death:  # saves a Python call for each request
+            self._handle.raise_if_dead()
+        if self._losses.stale_pages.ranges:
+            work = partial(self._losses.stale_pages.evict_and_run, work)
+
+        try:
+            return await (self._workers if threads is None else threads).run(work)
+        except (OSError, VolumeError) as error:
+            # A write may be partly applied, and callers test a failed disk with a flush.
+            self._losses.unflushed.require_flush()
+            self._handle.note_death(read_death(error))
+            await self._handle.check()
+            if isinstance(error, VolumeError):
+                raise
+            raise to_volume_error(error, self._file.path, writes=writes) from error
+
+    def _run_change(self, work: Callable[[], None]) -> None:
+        """Run the write or unmap ``work``, and record its start time, from which a hang is detected."""
+        self._changing_since[work] = monotonic()
+        try:
+            work()
+        finally:
+            del self._changing_since[work]
