@@ -12,6 +12,7 @@ from functools import cached_property, partial
 from storage_model.event_marks import STEP
 from storage_model.pair.generation import Generation
 from storage_model.pair.record import SUSPENDED_STATES, with_quarantined
+from storage_model.pair.request import PairRequest
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole
 from storage_model.pair.timeouts import (
     RESTART_LINK_DELAY_SECONDS,
@@ -290,7 +291,6 @@ class Peer:
     def add(self, control: PairControl) -> None:
         """Register a pair. A connected peer does not learn of it until :meth:`advertise` is called."""
         self.controls[control.replica.identity.name] = self._by_ldev[control.replica.identity.ldev] = control
-        control.before_resync = self.replacement.before_resync
 
     def remove(self, name: str) -> PairControl:
         """Unregister a pair and return its controller. Call :meth:`advertise` afterwards to notify the peer."""
@@ -344,6 +344,10 @@ class Peer:
         """Handle the move of a pair to another consistency group, which may be new."""
         await self.enable_failover()
         self.link.advertise_pairs(())
+
+    async def before_resync(self, control: PairControl, request: PairRequest) -> PairRequest:
+        """Implement ``ArrayPairs``."""
+        return await self.replacement.before_resync(control, request)
 
     async def prepare(self) -> None:
         """Start the hold before the first contact, and bind the link's address. Raises UserError."""

@@ -23,7 +23,7 @@ from target.replication.control.control import PairControl
 from target.replication.data_path.host_access import AccessCase, classify_access
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica import divergence, quorum_state, record_changes
-from target.replication.replica.replica import Replica
+from target.replication.replica.replica import Replica, is_busy
 from target.replication.resync.images import describe_inconsistency
 
 log = logging.getLogger("pairvol.pair")
@@ -157,7 +157,7 @@ class RestoredPairs:
         while due := [each for each, epoch in split_epochs.items() if each.replica.record.committed.epoch == epoch]:
             replica = due[0].replica
             try:
-                if replica.is_connected and not any(each.replica.hooks.is_busy() for each in due):
+                if replica.is_connected and not any(is_busy(each.replica) for each in due):
                     are_all_due = len(due) == len(self.controls)
                     await self._request(due[0], PairVerb.RESYNC, as_group=are_all_due)
                     continue

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from typing import TypeVar
 
@@ -14,6 +15,7 @@ from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_json import describe_lost_record
 from storage_model.site_names import SiteNames
 from storage_model.standards.scsi_sense import AscAscq
+from storage_model.volume import Buffer
 from target.array.backends import (
     Backend,
     set_paired,
@@ -30,7 +32,7 @@ from target.replication.control.assembly import PairAssembly
 from target.replication.control.first_contact import Hold
 from target.replication.replica import record_changes
 from target.replication.replica.dirty_regions import DirtyRegions
-from target.replication.replica.replica import Replica
+from target.replication.replica.replica import Replica, announce_wwid
 from target.replication.replica.throttle import Throttle
 from target.runtime.pacer import Pacer
 from target.scsi.device_server import DeviceServer
@@ -100,7 +102,7 @@ def make_assembly(
 ) -> PairAssembly:
     """Return the factory of pairs, with the real clock and threads that the replication code may not import."""
     return PairAssembly(
-        store=storage.metadata,
+        records=storage.metadata,
         server=server,
         link=peer.link,
         snapshots=snapshots,
@@ -109,11 +111,7 @@ def make_assembly(
         now=lambda: int(time.time()),
         sleep=asyncio.sleep,
         wait_for=_wait_shielded,
-        run_in_thread=asyncio.to_thread,
-        find_group=peer.find_group,
-        on_regrouped=peer.on_regrouped,
-        is_doubted=storage.verifications.is_doubted,
-        end_doubt=storage.verifications.end_doubt,
+        array=peer,
     )
 
 
@@ -123,6 +121,8 @@ class ServedPair:
     The constructor routes the I/O and reservations of ``unit`` through the replica, and registers the pair with
     ``peer``. It raises UserError if the bitmap or the metadata cannot be used. The pair reports busy while
     ``is_reloading`` returns True, and calls ``on_changed`` after its state has changed.
+
+    This object is the ``ReplicaStore`` of its replica.
     """
 
     def __init__(
@@ -144,6 +144,11 @@ class ServedPair:
         self.config = config
         self.peer = peer
         self._store = backend.store
+        self._volume = volume
+        self._snapshots = assembly.snapshots
+        self._verifications = storage.verifications
+        self._write_log = storage.open_write_log(backend)
+        self._is_reloading = is_reloading
         self._on_changed = on_changed
         self._marker = backend.marker
 
@@ -163,11 +168,8 @@ class ServedPair:
                 record,
                 DirtyRegions(bitmap, self._bitmap_file),
                 unit=unit,
+                store=self,
                 throttle=throttle,
-                is_busy=lambda replica: _may_have_lost_writes(replica) or is_reloading(),
-                on_changed=self._on_replica_changed,
-                is_store_gone=lambda: isinstance(self._store, FileVolume) and bool(self._store.handle.death),
-                log_write=storage.open_write_log(backend).logging,
             )
         except BaseException:
             self.close()
@@ -215,13 +217,6 @@ class ServedPair:
     def _update_marker(self, record: PairRecord) -> None:
         if self._marker is not None:
             self._marker.update(record.state is not PairState.SMPL or bool(record.quarantined))
-
-    def _on_replica_changed(self, replica: Replica) -> None:
-        self._update_marker(replica.record)
-        if replica.role is PairRole.SMPL and replica.wwid != replica.identity.volume_id:
-            # The pair was deleted, and the WWID that hosts now see becomes the volume's own.
-            replica.identity = replace(replica.identity, volume_id=replica.wwid)
-        self._on_changed(replica)
 
     def find_hold(self, *, was_served: bool) -> Offline | None:
         """Return the state of the LU before the first contact with the peer, or None if it may serve hosts.
@@ -281,7 +276,7 @@ class ServedPair:
             record = _reset_if_other_volume(replica.record, replica.identity.serial, wwid)
             record = replace(record, kept_half_copy_at=replica.record.kept_half_copy_at)  # the store is the same
             await replica.group.save(lambda _: {name: record}, [name])
-        replica.hooks.on_wwid_changed()
+        announce_wwid(replica)
         self.peer.advertise([name], ())
 
     def detach(self) -> None:
@@ -299,6 +294,39 @@ class ServedPair:
         """Close the bitmap file, and stop updating the marker."""
         self._bitmap_file.close()
         self._marker = None
+
+    # ReplicaStore: called by the replica
+
+    def is_busy(self) -> bool:
+        return _may_have_lost_writes(self.control.replica) or self._is_reloading()
+
+    def is_gone(self) -> bool:
+        return isinstance(self._store, FileVolume) and bool(self._store.handle.death)
+
+    def is_doubted(self) -> bool:
+        return self._verifications.is_doubted(self.config.name)
+
+    async def end_doubt(self) -> None:
+        await self._verifications.end_doubt(self.config.name)
+
+    def log_write(self, epoch: int, offset_bytes: int, data: Buffer) -> AbstractAsyncContextManager[None]:
+        return self._write_log.logging(epoch, offset_bytes, data)
+
+    def on_pair_changed(self, replica: Replica) -> None:
+        self._update_marker(replica.record)
+        if replica.role is PairRole.SMPL and replica.wwid != replica.identity.volume_id:
+            # The pair was deleted, and the WWID that hosts now see becomes the volume's own.
+            replica.identity = replace(replica.identity, volume_id=replica.wwid)
+        self._on_changed(replica)
+
+    def on_damage_suspected(self) -> None:
+        self._volume.distrust_peer()
+
+    async def on_data_lost(self, reason: str, *, is_suspected: bool) -> None:
+        await self._snapshots.on_data_lost(self.control.replica.identity.volume_name, reason, is_suspected=is_suspected)
+
+    async def run_in_thread(self, work: Callable[[], T], /) -> T:
+        return await asyncio.to_thread(work)
 
 
 def _reset_if_other_volume(record: PairRecord, serial: str, wwid: str) -> PairRecord:

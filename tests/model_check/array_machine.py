@@ -15,6 +15,7 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.dirty_bitmap import PAGE_BYTES, DirtyBitmap
 from storage_model.pair.record import PairEpoch, PairRecord, PairSettings
 from storage_model.pair.replica_state import PairIdentity
+from storage_model.pair.request import PairRequest
 from storage_model.pair.states import FenceLevel, PairRole
 from storage_model.protocol.hello_frames import AdvertisedPair
 from storage_model.protocol.link_frames import Answer, Frame, FrameStream, FrameType, decode_parts
@@ -24,11 +25,12 @@ from storage_model.standards.scsi_sense import SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from storage_model.volume import VolumeError
 from target.replication.control.assembly import PairAssembly
+from target.replication.control.control import PairControl
 from target.replication.control.group import PairGroup
 from target.replication.control.restart import fence_after_restart
 from target.replication.replica import record_changes
+from target.replication.replica.detached import Detached
 from target.replication.replica.dirty_regions import DirtyRegions
-from target.replication.replica.replica import ReplicaHooks
 from target.replication.replica.throttle import Throttle
 from target.replication.resync.resync_queue import ResyncQueue
 from target.runtime.pacer import Pacer
@@ -241,14 +243,13 @@ class _Member:
             image.record,
             DirtyRegions(bitmap, self),
             unit=self.unit,
+            store=Detached(),
             throttle=Throttle(sleep=array.pass_time),
-            is_busy=lambda replica: False,
-            on_changed=_do_nothing,
         )
         self.replica = self.control.replica
         # To keep the state space small, the model has no unit attentions from the pair, and no grace period. It
         # replicates mode pages and resets only for active/active pairs.
-        self.replica.hooks = ReplicaHooks()
+        self.replica.unit = Detached()
         self.replica.peer.grace_seconds = 0.0
         if not identity.is_active_active:
             vars(self.control.lu_sync).update(on_connected=_do_nothing, replicate=_await_nothing)
@@ -332,7 +333,7 @@ class ArrayMachine:
         units: dict[int, LogicalUnit] = {}
         self.server = DeviceServer(units)
         self._assembly = PairAssembly(
-            store=self,
+            records=self,
             server=self.server,
             link=self.link,
             snapshots=ArraySnapshots(FakeCatalog(Power(0)), lambda: 0.0, self.pass_time),
@@ -341,9 +342,7 @@ class ArrayMachine:
             now=lambda: 0,
             sleep=self.pass_time,
             wait_for=self._wait_within,
-            run_in_thread=ReplicaHooks().run_in_thread,
-            find_group=self._get_group,
-            on_regrouped=self.on_regrouped,
+            array=self,
         )
         self.groups: list[PairGroup] = []
         self.members: dict[str, _Member] = {}
@@ -351,7 +350,7 @@ class ArrayMachine:
             self.members[name] = _Member(lun, self.identity(name, lun, fence), each, self, self._assembly)
             units[lun] = self.members[name].unit
 
-    def _get_group(self, name: str, is_active_active: bool) -> PairGroup:
+    def find_group(self, name: str, is_active_active: bool) -> PairGroup:
         for group in self.groups:
             if group.name == name and group.is_active_active is is_active_active:
                 return group
@@ -366,6 +365,9 @@ class ArrayMachine:
 
     async def on_regrouped(self) -> None:
         raise AssertionError("the scope has no change of group")
+
+    async def before_resync(self, control: PairControl, request: PairRequest) -> PairRequest:
+        return request  # no scope replaces an array
 
     async def pass_time(self, seconds: float) -> None:
         """Implement the product's ``sleep``. It ends at once."""

@@ -47,7 +47,7 @@ def _find_in_sync(array: Array, pair: str, role: PairRole) -> Replica | None:
     if replica is None or replica.role is not role or replica.state is not PairState.PAIR:
         return None
     is_connected = replica.is_connected and not replica.group.is_partitioned
-    is_doubted = replica.record.has_sign_of_damage or replica.disk_health.has_lost_writes or replica.hooks.is_doubted()
+    is_doubted = replica.record.has_sign_of_damage or replica.disk_health.has_lost_writes or replica.store.is_doubted()
     return replica if is_connected and not is_doubted else None
 
 

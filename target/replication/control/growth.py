@@ -40,6 +40,7 @@ from target.replication.data_path.holes import (
 from target.replication.link.interface import LinkDown
 from target.replication.link.scheduler import Traffic
 from target.replication.replica import failover_state, local_disk, record_changes
+from target.replication.replica.replica import is_busy
 
 log = logging.getLogger("pairvol.pair")
 
@@ -99,7 +100,7 @@ class Growth:
 
         if not replica.record.required_bytes:
             replica.dirty.resize(replica.size_bytes)
-            replica.hooks.on_resized()
+            replica.unit.on_resized()
         elif self.target_bytes < replica.volume.size_bytes:
             log.info(
                 "pair %s: hosts see %d bytes until %s is connected and its volume has grown too",
@@ -120,7 +121,7 @@ class Growth:
         """True if the peer is absent, and this array has all data and accepts writes without it."""
         replica = self._replica
         is_serving = failover_state.accepts_unmirrored_writes(replica) and replica.current.data is DataState.UP_TO_DATE
-        is_changing = replica.group.is_partitioned or replica.hooks.is_busy() or not replica.has_nothing_prepared
+        is_changing = replica.group.is_partitioned or is_busy(replica) or not replica.has_nothing_prepared
         return self._pair.handshake.peer_pair is None and is_serving and not is_changing
 
     async def grow_alone(self, size_bytes: int) -> None:
@@ -164,7 +165,7 @@ class Growth:
         record = self._replica.record
         is_settled = replica.state in (PairState.PAIR, PairState.PSUS) and not record.committed.is_joining
         has_fault = record.quarantined or record.disk_failed or replica.group.is_partitioned
-        return replica.is_connected and is_settled and not (has_fault or replica.hooks.is_busy())
+        return replica.is_connected and is_settled and not (has_fault or is_busy(replica))
 
     def _can_grow(self) -> bool:
         return self._replica.is_leader and self.is_possible

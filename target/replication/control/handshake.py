@@ -217,7 +217,7 @@ class Handshake:
         if extras != StatusExtras():
             payload += encode_parts(encode_json(extras))
 
-        self.send_attachments(replica.hooks.list_attachments())  # first, because the peer may adopt a WWID
+        self.send_attachments(replica.unit.list_attachments())  # first, because the peer may adopt a WWID
         replica.link.send(pair_status_frame(advertised.ldev, replica.state, flags, payload, statuses_left))
 
     def send_attachments(self, wwids: dict[str, str]) -> None:

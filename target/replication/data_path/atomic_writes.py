@@ -35,7 +35,7 @@ class AtomicWrites:
     async def _write_with_log(self, offset_bytes: int, data: Buffer) -> None:
         """Write to a volume without atomic writes. An error may tear the write, so the disk then counts as failed."""
         replica = self._replica
-        async with replica.hooks.log_write(replica.record.committed.epoch, offset_bytes, data):
+        async with replica.store.log_write(replica.record.committed.epoch, offset_bytes, data):
             try:
                 await replica.volume.write(offset_bytes, data, fua=True)
             except VolumeError as error:

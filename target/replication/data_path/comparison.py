@@ -165,7 +165,7 @@ async def _read_digests(replica: Replica, regions: Sequence[int], flags: DigestF
         pieces, unreadable = await _read_allocated(replica, extents, flags)
         compute = partial(compute_digests, pieces, unit_bytes)
         is_small = sum(len(data) for _, data in pieces) <= MAX_INLINE_BYTES
-        digests: dict[int, bytes] = compute() if is_small else await replica.hooks.run_in_thread(compute)
+        digests: dict[int, bytes] = compute() if is_small else await replica.store.run_in_thread(compute)
 
     for start, end in unreadable:
         digests |= dict.fromkeys(range(start - start % unit_bytes, end, unit_bytes), UNREADABLE)

@@ -162,7 +162,7 @@ class ConfirmedReads:
         # The request queues behind this array's long writes, and the answer behind those of the peer.
         shortest_bytes = min(map(_LENGTH, batch.extents))
         shortest_bytes = min(shortest_bytes, MAX_PAYLOAD_LENGTH)  # the range of GET LBA STATUS may not fit the field
-        replica.hooks.on_confirm(shortest_bytes)
+        replica.unit.activity.note_confirm(shortest_bytes)
         frame = replica.make_frame(FrameType.CONFIRM, length_bytes=shortest_bytes, payload=payload)
         replica.link.send_request(frame, partial(self._on_reply, batch))
 
@@ -223,7 +223,7 @@ async def handle_confirm(replica: Replica, frame: Frame) -> Frame:
     The reply is positive if the pair is in PAIR in the frame's epoch and no tiebreak is running. It is built after the
     writes that overlap the frame's byte ranges have completed. Raises RemoteProtocolError.
     """
-    replica.hooks.on_confirm(frame.length_bytes)
+    replica.unit.activity.note_confirm(frame.length_bytes)
 
     if frame.epoch > replica.record.committed.epoch:
         # Wait until the peer's newer epoch is saved here, or the peer would retry at once.

@@ -24,7 +24,7 @@ def send_report(replica: Replica) -> None:
 def _send_host_load(replica: Replica) -> None:
     """Reply to the report of a copy. The reply has no mismatches, because the copy may have repaired them by then."""
     if replica.is_connected:
-        priority = replica.hooks.get_tuning().copy_priority
+        priority = replica.unit.get_tuning().copy_priority
         _send(replica, CopyReport(0, has_busy_hosts=replica.copy.pacer.has_busy_hosts(priority)))
 
 

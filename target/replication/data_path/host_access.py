@@ -272,7 +272,7 @@ def write_rejection(replica: Replica) -> CheckCondition:
     The error is normally DATA PROTECT (7/27/00), which multipath software does not retry. If hosts may have paths to
     the P-VOL, it is NOT READY, standby (2/04/0B), so that they switch paths.
     """
-    if replica.hooks.has_peer_paths():
+    if replica.unit.has_peer_paths():
         return CheckCondition(SenseKey.NOT_READY, _STANDBY)
     return CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
 

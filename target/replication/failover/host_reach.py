@@ -44,7 +44,7 @@ class HostReach:
     @property
     def has_hosts(self) -> bool:
         """True if a host is logged in at this array."""
-        return any(replica.hooks.list_hosts() for replica in self._list_replicas())
+        return any(replica.unit.list_nexuses() for replica in self._list_replicas())
 
     def find_claim_delay(self, group: PairGroup) -> float:
         """Return the seconds by which to delay the claim of ``group``. The first case that applies decides:
@@ -63,11 +63,11 @@ class HostReach:
 
         delay_seconds = 0.0
         for replica in group.replicas.values():
-            for host in replica.hooks.list_attached_hosts():
+            for host in replica.unit.list_attached_hosts():
                 nexus = self._answered.get(host)
                 if nexus is None:
                     delay_seconds = NO_HOST_DELAY_SECONDS
-                elif replica.hooks.has_write_access(nexus):
+                elif replica.unit.has_write_access(nexus):
                     return 0.0
         return delay_seconds
 
@@ -108,14 +108,14 @@ class HostReach:
     async def _ping_repeatedly(self, pings: TaskGroup, seconds: float) -> None:
         """Ping all hosts, in several rounds, because a host may log in only after its other path has failed."""
         for _ in range(round(seconds / HEARTBEAT_INTERVAL_SECONDS)):
-            nexuses = {nexus: replica for replica in self._list_replicas() for nexus in replica.hooks.list_hosts()}
+            nexuses = {nexus: replica for replica in self._list_replicas() for nexus in replica.unit.list_nexuses()}
             for nexus, replica in nexuses.items():
                 if nexus.initiator_name not in self._answered:
                     pings.create_task(self._ping(replica, nexus))
             await self._sleep(HEARTBEAT_INTERVAL_SECONDS)
 
     async def _ping(self, replica: Replica, nexus: ITNexus) -> None:
-        if await replica.hooks.ping_host(nexus):
+        if await replica.unit.ping(nexus):
             self._answered[nexus.initiator_name] = nexus
 
     def _log_delayed_groups(self) -> None:

@@ -80,4 +80,4 @@ def set_reserve_holder(replica: "Replica", holder: Owner | None) -> None:
         brief = f"{describe_owner_change(before, holder, replica.sites)}: {cause}"
         marks = EventMarks(object_type="pair", object_name=name, brief=brief)
         log.info("pair %s: owner %s -> %s: %s", name, old, new, cause, extra=marks)
-        replica.hooks.on_changed(replica)
+        replica.store.on_pair_changed(replica)

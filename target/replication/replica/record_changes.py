@@ -65,7 +65,9 @@ async def save_quarantined(replica: "Replica", serials: Collection[str], *, equa
 async def save_state_rollback(replica: "Replica", *, equal: bool | None = None) -> None:
     """Durably record that this array's state was found to be older than before, so that its store may be too."""
     if not replica.is_quarantined:
-        await replica.hooks.on_data_lost("the array was rolled back to a backup from a time when it was running", True)
+        await replica.store.on_data_lost(
+            "the array was rolled back to a backup from a time when it was running", is_suspected=True
+        )
     await save_quarantined(replica, {replica.identity.serial}, equal=equal)
 
 
@@ -73,7 +75,7 @@ async def save_record_lost(replica: "Replica", evidence: str) -> None:
     """Stop serving the volume if its record is blank, because ``evidence`` shows that the pair was created."""
     if replica.record.is_blank and not replica.is_quarantined:
         log.error("pair %s: %s", replica.identity.name, describe_lost_record(evidence, replica.identity.peer_name))
-        await replica.hooks.on_data_lost("it was taken before this site had the data of the pair", False)
+        await replica.store.on_data_lost("it was taken before this site had the data of the pair", is_suspected=False)
         lost = (replica.identity.serial,)
         await replica.save(
             lambda record: replace(record, quarantined=lost) if record.is_blank else record, must_be_durable=False

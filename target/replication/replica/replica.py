@@ -15,10 +15,10 @@ The rules that need no state of their own are functions of a replica, in the mod
 
 import logging
 from asyncio import Lock
-from collections.abc import Awaitable, Callable, Collection
-from contextlib import AbstractAsyncContextManager, nullcontext
-from dataclasses import dataclass, replace
-from typing import Protocol
+from collections.abc import Callable, Collection, Mapping
+from contextlib import AbstractAsyncContextManager
+from dataclasses import replace
+from typing import Protocol, TypeVar
 
 from storage_model.event_marks import EventMarks
 from storage_model.nexus import ITNexus
@@ -37,8 +37,9 @@ from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.protocol.pair_status import ImageStatus
 from storage_model.site_names import SiteNames
 from storage_model.volume import Buffer
-from target.catalog.tuning import NO_TUNING, Tuning
+from target.catalog.tuning import Tuning
 from target.replication.link.interface import ReplicationLink
+from target.replication.replica.detached import Detached
 from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.disk_health import DiskHealth, DiskStalled, DiskWatchdog
 from target.replication.replica.extent_lock import ExtentLock
@@ -48,12 +49,14 @@ from target.replication.replica.save_state import SaveState
 from target.replication.replica.throttle import CopyControl, Throttle
 from target.replication.replica.unreadable import UnreadableBlocks
 from target.replication.replica.write_gate import WriteGate
-from target.runtime.background_tasks import Offload, run_inline
 from target.runtime.change_signal import ChangeSignal
 from target.runtime.pacer import Pacer
+from target.scsi.unit.activity import VolumeActivity
 from target.volume import Volume
 
 log = logging.getLogger("pairvol.pair")
+
+T = TypeVar("T")
 
 # Enum member access is slow in Python 3.11, and the general path tests these for every command.
 _FETCH = ReadMode.FETCH
@@ -64,79 +67,105 @@ _QUARANTINED = DataState.QUARANTINED
 _S_VOL = PairRole.S_VOL
 
 
-async def _ignore_data_loss(reason: str, is_suspected: bool) -> None:
-    return
+class ReplicaUnit(Protocol):
+    """The logical unit that exports a replica, and the hosts that use it."""
+
+    @property
+    def activity(self) -> VolumeActivity:
+        """The command counters, by which long writes yield to the short commands of other volumes."""
+        ...
+
+    def is_busy(self) -> bool:
+        """Return True while SANITIZE or FORMAT UNIT is running or has failed, or a snapshot is being restored."""
+        ...
+
+    def get_tuning(self) -> Tuning:
+        """Return the volume's own settings, which a command can change at any time."""
+        ...
+
+    def has_peer_paths(self) -> bool:
+        """Return True if hosts may have paths to the peer that ALUA can distinguish from those to this array."""
+        ...
+
+    def list_nexuses(self) -> Collection[ITNexus]:
+        """Return the logged-in nexuses that have used or identified the volume."""
+        ...
+
+    def list_attached_hosts(self) -> Collection[str]:
+        """Return the hosts that have used or identified the volume at either array, and have not logged out."""
+        ...
+
+    def has_write_access(self, nexus: ITNexus) -> bool:
+        """Return True if the nexus is logged in, and may write to the volume whenever this array serves it."""
+        ...
+
+    async def ping(self, nexus: ITNexus) -> bool:
+        """Return True if the initiator of the nexus replies to a ping."""
+        ...
+
+    def list_attachments(self) -> dict[str, str]:
+        """Return the WWID that each host may have cached of the volume, by initiator name."""
+        ...
+
+    def set_peer_attachments(self, wwids: Mapping[str, str]) -> None:
+        """Record the result of the peer's :meth:`list_attachments`, or a later change of it."""
+        ...
+
+    def presume_attached(self) -> None:
+        """Count each admitted host as attached to the present WWID, because the peer may have served it unreported."""
+        ...
+
+    def set_wwid(self, wwid: str, *, is_regained: bool) -> None:
+        """Change the WWID. ``is_regained`` is True if a rebuilt array gets back the one of its predecessor."""
+        ...
+
+    def on_access_changed(self) -> None:
+        """Handle a change of the record or the connection, either of which may change the reported ALUA states."""
+        ...
+
+    def on_resized(self) -> None:
+        """Handle a change of the capacity that hosts see."""
+        ...
 
 
-async def _do_nothing() -> None:
-    return
+class ReplicaStore(Protocol):
+    """The backing store of a replica, and what the array keeps about its data: snapshots, marker and logs."""
 
+    def is_busy(self) -> bool:
+        """Return True while a reload is changing the pair, or it is not yet known whether a crash has lost writes."""
+        ...
 
-async def _ping_nobody(nexus: ITNexus) -> bool:
-    return False
+    def is_gone(self) -> bool:
+        """Return True from the loss of the store's file system or device until the store is reopened."""
+        ...
 
+    def is_doubted(self) -> bool:
+        """Return True if the store may differ from the peer outside the dirty regions, as an unproven one may."""
+        ...
 
-LogWrite = Callable[[int, int, Buffer], AbstractAsyncContextManager[None]]
-"""Logs a write, given its epoch, byte offset and data, so that a restart completes it if the block does not end."""
+    async def end_doubt(self) -> None:
+        """Record that all regions of a doubted store are durably dirty for a resync to it."""
+        ...
 
+    def log_write(self, epoch: int, offset_bytes: int, data: Buffer) -> AbstractAsyncContextManager[None]:
+        """Log a write to a store without atomic writes, so that a restart completes it if the block does not end."""
+        ...
 
-def skip_logging(epoch: int, offset_bytes: int, data: Buffer) -> AbstractAsyncContextManager[None]:
-    """Log nothing, for a volume that no restart reopens."""
-    return nullcontext()
+    def on_pair_changed(self, replica: "Replica") -> None:
+        """Handle a change of the committed epoch, the pair state or the quorum owner."""
+        ...
 
+    def on_damage_suspected(self) -> None:
+        """Stop relying on equal replicas. This is called for each record that ``has_sign_of_damage``."""
+        ...
 
-@dataclass(slots=True)
-class ReplicaHooks:
-    """Callbacks from a replica to the array and the logical unit that contain it. The defaults do nothing."""
+    async def on_data_lost(self, reason: str, *, is_suspected: bool) -> None:
+        """Invalidate the snapshots. This is awaited before the replica is marked as quarantined."""
+        ...
 
-    is_busy: Callable[[], bool] = lambda: False
-    """Returns True while mirroring must not start: SANITIZE or FORMAT UNIT is running or has failed, a reload is
-    changing the pair, a snapshot is being restored, or it is not yet known whether a crash of the array lost writes."""
-    is_store_gone: Callable[[], bool] = lambda: False
-    """Returns True from the loss of the store's file system or device until the store is reopened."""
-    has_peer_paths: Callable[[], bool] = lambda: False
-    """Returns True if hosts may have paths to the peer that ALUA can distinguish from those to this array."""
-    list_hosts: Callable[[], Collection[ITNexus]] = tuple
-    """Returns the logged-in nexuses that have used or identified the volume."""
-    list_attached_hosts: Callable[[], Collection[str]] = tuple
-    """Returns the names of the hosts that have used or identified the volume at either array, and not logged out."""
-    has_write_access: Callable[[ITNexus], bool] = lambda nexus: False
-    """Returns True if the nexus is logged in, and may write to the volume whenever this array serves it."""
-    ping_host: Callable[[ITNexus], Awaitable[bool]] = _ping_nobody
-    """Returns True if the initiator of the nexus replies to a ping."""
-    list_attachments: Callable[[], dict[str, str]] = dict
-    """Returns the WWID that each host may have cached of the volume, by initiator name."""
-    on_peer_attachments: Callable[[dict[str, str]], None] = lambda wwids: None
-    """Called with the peer's ``list_attachments``, and with each later change."""
-    on_changed: Callable[["Replica"], None] = lambda replica: None
-    """Called after the committed epoch or the pair state has changed."""
-    on_access_changed: Callable[[], None] = lambda: None
-    """Called after the record or the connection has changed, either of which may change the reported ALUA states."""
-    on_hosts_unknown: Callable[[], None] = lambda: None
-    """Called before ``on_wwid_changed`` if the peer may have served the old WWID to hosts that it has not reported."""
-    on_wwid_changed: Callable[[], None] = lambda: None
-    """Called after :attr:`Replica.wwid` has changed."""
-    on_data_lost: Callable[[str, bool], Awaitable[None]] = _ignore_data_loss
-    """Awaited before the replica is marked as quarantined, with the reason and whether it is a suspicion."""
-    on_damage_suspected: Callable[[], None] = lambda: None
-    """Called for each record that ``has_sign_of_damage``."""
-    is_doubted: Callable[[], bool] = lambda: False
-    """Returns True if the store may differ from the peer outside the dirty regions, as an unproven one may."""
-    end_doubt: Callable[[], Awaitable[None]] = _do_nothing
-    """Awaited once all regions of such a replica are durably dirty for a resync to it."""
-    log_write: LogWrite = skip_logging
-    """Makes a write atomic if the volume has no atomic writes."""
-    on_peer_write: Callable[[int], None] = lambda length_bytes: None
-    """Called with the length of each write that the peer mirrors, for the fairness between volumes."""
-    on_confirm: Callable[[int], None] = lambda length_bytes: None
-    """Called with the length of the shortest read of each CONFIRM, sent or received, so that long writes yield."""
-    count_neighbour_commands: Callable[[], int] = lambda: 0
-    """Returns the number of short commands that the array's other volumes have received."""
-    on_resized: Callable[[], None] = lambda: None
-    """Called after :attr:`Replica.size_bytes` has changed."""
-    get_tuning: Callable[[], Tuning] = lambda: NO_TUNING
-    """Returns the volume's own settings, which a command can change at any time."""
-    run_in_thread: Offload = run_inline
+    async def run_in_thread(self, work: Callable[[], T], /) -> T:
+        """Return the result of long ``work`` on the store's data, without blocking the event loop."""
+        ...
 
 
 class ConsistencyGroup(Protocol):
@@ -184,8 +213,9 @@ class Replica:
         dirty: DirtyRegions,
         group: ConsistencyGroup,
         link: ReplicationLink,
-        hooks: ReplicaHooks,
         *,
+        unit: ReplicaUnit,
+        store: ReplicaStore,
         nexuses: UnitNexuses,
         throttle: Throttle,
         pacer: Pacer,
@@ -196,7 +226,8 @@ class Replica:
         self.dirty = dirty
         self.group = group
         self.link = link
-        self.hooks = hooks
+        self.unit = unit
+        self.store = store
 
         self.watched_disk = DiskWatchdog(
             identity.name,
@@ -239,17 +270,17 @@ class Replica:
 
     def _on_connection_changed(self) -> None:
         self.group.changes.notify()
-        self.hooks.on_access_changed()
+        self.unit.on_access_changed()
 
     def set_record(self, record: PairRecord) -> None:
-        """Make ``record`` current and recompute the replica state, without saving, logging or calling hooks."""
+        """Make ``record`` current and recompute the replica state, without saving, logging or notifying the unit."""
         self.record = record
 
         pending = self.saving.pending_epoch  # the bitmap may already be prepared for it
         self.dirty.resize(max(self.size_bytes, record.required_bytes, pending.size_bytes if pending else 0))
         self.dirty.exclude_mismatches(record.mismatches)
         if record.has_sign_of_damage:
-            self.hooks.on_damage_suspected()
+            self.store.on_damage_suspected()
 
         self.state = record.state
         self.role = record.committed.role_at(self.identity.serial)
@@ -290,9 +321,9 @@ class Replica:
         """True if the pair's state lets every host read and write, so that commands skip the access check."""
 
     def apply_record(self, record: PairRecord, fault: str = "") -> None:
-        """Make a saved ``record`` current, log the change and call the hooks. The caller holds ``saving.lock``.
+        """Make a saved ``record`` current, log the change, and notify the store and the unit.
 
-        ``fault`` is the cause to log if the record suspends the pair.
+        The caller holds ``saving.lock``. ``fault`` is the cause to log if the record suspends the pair.
         """
         before = self.record
         old_wwid = self.wwid
@@ -315,16 +346,16 @@ class Replica:
             log.log(logging.WARNING if fault else logging.INFO, "pair %s: %s", name, change.full, extra=marks)
 
         if (before.committed, before.state) != (record.committed, record.state):
-            self.hooks.on_changed(self)
-        self.hooks.on_access_changed()
+            self.store.on_pair_changed(self)
+        self.unit.on_access_changed()
 
         if self.wwid != old_wwid:
             # If the peer has continued alone, it may have served the old WWID to hosts that this array never saw.
             if self._may_miss_hosts(before.committed, old_wwid):
-                self.hooks.on_hosts_unknown()
-            self.hooks.on_wwid_changed()
+                self.unit.presume_attached()
+            announce_wwid(self)
         if self.size_bytes != old_size_bytes:
-            self.hooks.on_resized()
+            self.unit.on_resized()
 
     def _may_miss_hosts(self, before: PairEpoch, old_wwid: str) -> bool:
         """Return True if the peer may have continued alone under ``old_wwid``, which the epoch ``before`` had."""
@@ -384,7 +415,7 @@ class Replica:
     def detach(self, group: "ConsistencyGroup") -> None:
         """Stop saving and notifying, and move to ``group``, which has no other member and no peer."""
         self.saving.retire()
-        self.hooks = ReplicaHooks()
+        self.unit = self.store = Detached()
         self.group = group
 
     def succeed(self, before: "Replica") -> None:
@@ -469,3 +500,13 @@ class Replica:
         """
         name = self.identity.name
         await self.group.save(lambda records: {name: change(records[name])}, (name,), must_be_durable=must_be_durable)
+
+
+def is_busy(replica: Replica) -> bool:
+    """Return True while mirroring must not start, because of the logical unit or the store."""
+    return replica.unit.is_busy() or replica.store.is_busy()
+
+
+def announce_wwid(replica: Replica) -> None:
+    """Give the logical unit the replica's WWID, after that has changed."""
+    replica.unit.set_wwid(replica.wwid, is_regained=replica.record.committed.empty_at == replica.identity.serial)

@@ -101,7 +101,7 @@ class CopyTask:
             get_round_trip=replica.link.scheduler.get_round_trip,
             has_busy_peer=self._has_busy_peer,
             is_urgent=self._is_urgent,
-            get_priority=lambda: replica.hooks.get_tuning().copy_priority,
+            get_priority=lambda: replica.unit.get_tuning().copy_priority,
         )
 
         self._unflushed = 0  # data regions copied since the last flush began

@@ -63,7 +63,7 @@ class Resync:
         replica = self._replica
         is_source = (value.p_serial == replica.identity.serial) is (value.source is Side.P_VOL)
         # The peer may not have learned of a rollback yet, and the commit clears the flag.
-        is_doubted = replica.is_quarantined or replica.hooks.is_doubted()
+        is_doubted = replica.is_quarantined or replica.store.is_doubted()
         return value.state is PairState.COPY and not is_source and is_doubted
 
     def _list_doubted(self, size_bytes: int) -> DirtyBitmap:
@@ -131,7 +131,7 @@ class Resync:
         await self._merge(value, peer_bitmap, size_bytes)
         if self._overwrites_doubted(value):
             await replica.dirty.merge(self._list_doubted(size_bytes), is_coarse=not replica.is_quarantined)
-            await replica.hooks.end_doubt()
+            await replica.store.end_doubt()
 
         # The copy may repair the source's bad blocks from the target only if the target has missed no write.
         is_target_current = keeps_unflushed and _is_s_vol_current(replica)

@@ -9,6 +9,7 @@ counts as a neighbour's command for every volume, including its own.
 """
 
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 MAX_SHORT_BYTES: Final = (64 << 10) - 1
@@ -56,3 +57,15 @@ class ArrayActivity:
     def count_neighbour_commands(self, unit: UnitActivity) -> int:
         """Return the number of short commands that all other logical units have received."""
         return self._short_commands - unit.short_commands
+
+
+class VolumeActivity:
+    """The methods of :class:`ArrayActivity` for the logical unit that has the counters ``unit``."""
+
+    __slots__ = ("count_neighbour_commands", "note_command", "note_confirm")
+
+    def __init__(self, array: ArrayActivity, unit: UnitActivity) -> None:
+        # These are bound instead of wrapped, because a wrapper would add a call to each mirrored write.
+        self.note_command: Final = partial(array.note_command, unit)
+        self.note_confirm: Final = array.note_confirm
+        self.count_neighbour_commands: Final = partial(array.count_neighbour_commands, unit)

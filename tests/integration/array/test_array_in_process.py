@@ -22,6 +22,7 @@ from target.array import served_volume, store_stamps
 from target.array.array import Array
 from target.configuration.config import ArrayConfig
 from target.health.monitor import HealthMonitor
+from target.replication.replica.replica import is_busy
 from target.scsi.unit.task import ScsiTask
 from target.state.metadata_store import MetadataStore
 from target.testing.harness.processes import free_port
@@ -158,9 +159,9 @@ async def test_replica_is_busy_until_the_first_flush_after_a_crash_completes(
     await array.start()
     try:
         (replica,) = [each.replica for each in array.volumes.list_controls(array.volumes)]
-        assert replica.hooks.is_busy()
+        assert is_busy(replica)
         release_flush.set()
-        await wait_until(lambda: not replica.hooks.is_busy(), what="the end of the first flush")
+        await wait_until(lambda: not is_busy(replica), what="the end of the first flush")
         assert not replica.record.disk_failed
     finally:
         release_flush.set()
@@ -225,16 +226,16 @@ async def test_replica_is_busy_during_a_running_or_failed_sanitize(tmp_path: Pat
     async with started_array(config(tmp_path, VOLUME.format(0))) as array:
         await reload_array(array, config(tmp_path, VOLUME.format(0), PAIR))  # it stays served without the peer
         (replica,) = [each.replica for each in array.volumes.list_controls(array.volumes)]
-        assert not replica.hooks.is_busy()
+        assert not is_busy(replica)
         await sanitize(array, 0)
-        assert replica.hooks.is_busy()
+        assert is_busy(replica)
         operation = array.units[0].operation
         assert operation is not None
         await operation.stop()
         operation.operation = operation.operation.as_failed()
-        assert replica.hooks.is_busy(), "a failed sanitize is still incomplete"
+        assert is_busy(replica), "a failed sanitize is still incomplete"
         array.units[0].operation = None
-        assert not replica.hooks.is_busy()
+        assert not is_busy(replica)
 
 
 async def test_aptpl_registrations_follow_the_backing_store(tmp_path: Path) -> None:

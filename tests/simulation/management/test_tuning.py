@@ -55,7 +55,7 @@ async def tuning_outlasts_modes_restarts_and_backups(world: World) -> None:
     await asyncio.sleep(SETTLE_SECONDS)
     assert "solo: copy rate 1GiB, copy priority low, verify every never" in await world.must("volume list", "paris")
     (control,) = world.sites["paris"].array.volumes.list_controls(["solo"])
-    assert (control.status().copy_rate, control.replica.hooks.get_tuning().copy_priority) == (1 << 30, "low")
+    assert (control.status().copy_rate, control.replica.unit.get_tuning().copy_priority) == (1 << 30, "low")
 
     await world.must(f"backup add solo {await world.start_vault()} --every 52w")
     await asyncio.sleep(SETTLE_SECONDS)

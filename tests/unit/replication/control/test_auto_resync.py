@@ -219,7 +219,7 @@ async def test_resync_is_retried_while_volume_is_busy() -> None:
         await resume.wait()
 
     pair.a.array.enable_auto_resync(sleep)
-    pair.b.replica.hooks.is_busy = lambda: not resume.is_set()
+    pair.b.replica.store.is_busy = lambda: not resume.is_set()
     await cut(pair)
     await pair.connect()
     assert pair.a.replica.state is PairState.PSUE and len(slept) == 1
@@ -313,7 +313,7 @@ async def test_retries_of_a_resync_in_doubt_take_no_further_slots(caplog: pytest
     pair = await mirroring()
     ticks: asyncio.Queue[None] = asyncio.Queue()
     pair.a.array.enable_auto_resync(lambda seconds: ticks.get())
-    pair.b.replica.hooks.is_busy = lambda: True
+    pair.b.replica.store.is_busy = lambda: True
     await pair.disconnect()
     for _ in range(MAX_CONCURRENT_RESYNCS):
         ticks.put_nowait(None)

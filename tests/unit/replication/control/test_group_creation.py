@@ -105,9 +105,9 @@ async def test_create_is_rejected_if_one_volume_cannot_be_paired(
         return outcome
 
     for array in (site, other):
-        array.members["log"].replica.hooks.is_busy = lambda: True  # as during FORMAT UNIT
+        array.members["log"].replica.store.is_busy = lambda: True  # as during FORMAT UNIT
         assert await refused() is Refusal.BUSY
-        array.members["log"].replica.hooks.is_busy = lambda: False
+        array.members["log"].replica.store.is_busy = lambda: False
     await group.disconnect()
     assert await refused() is Refusal.PEER_UNREACHABLE
     advertised = {each: each.advertised_pairs() for each in (group.a, group.b)}

@@ -157,7 +157,7 @@ async def pairs() -> AsyncIterator[Callable[[FenceLevel, bool], Awaitable[Pair]]
         created.append(pair)
         await pair.start()
         for site in (pair.a, pair.b):
-            site.replica.hooks.has_peer_paths = lambda: both_known
+            site.replica.unit.has_peer_paths = lambda: both_known
         return pair
 
     yield make

@@ -204,14 +204,14 @@ async def test_bad_block_at_p_vol_fails_over_despite_concurrent_writes() -> None
 
 
 async def test_failed_p_vol_disk_is_not_resync_source_while_swap_is_blocked(pair: ActiveActive) -> None:
-    pair.a.replica.hooks.is_busy = lambda: True
+    pair.a.replica.store.is_busy = lambda: True
     pair.a.disk.volume.fail("write")
     before = len(pair.a.disk.records)
     writing = asyncio.create_task(write_with_retry(pair, pair.a, 1, "a"))
     await wait_until(lambda: pair.a.replica.state is PairState.PSUE, what="the fault")
     writing.cancel()
     await pair.quiet()
-    pair.a.replica.hooks.is_busy = lambda: False
+    pair.a.replica.store.is_busy = lambda: False
     await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the P-VOL at the disk that is good")
     copies = [record.committed for record in pair.a.disk.records[before:] if record.state is PairState.COPY]
     assert {value.p_serial for value in copies} <= {pair.b.serial}, "nothing is copied from a disk that fails"

@@ -135,7 +135,7 @@ async def test_create_without_copy_flushes_both_replicas(pair: Pair) -> None:
 
 async def test_flush_at_s_vol_also_flushes_p_vol(pair: Pair) -> None:
     """A multipath host may write through one array and flush through the other."""
-    pair.b.replica.hooks.has_peer_paths = lambda: True
+    pair.b.replica.unit.has_peer_paths = lambda: True
     await pair.mirror()
     assert await pair.a.write(FETCHED, "flushed at B")
     await pair.b.volume.flush()
@@ -145,7 +145,7 @@ async def test_flush_at_s_vol_also_flushes_p_vol(pair: Pair) -> None:
 
 
 async def test_flush_at_s_vol_does_not_deadlock_with_split(pair: Pair) -> None:
-    pair.b.replica.hooks.has_peer_paths = lambda: True
+    pair.b.replica.unit.has_peer_paths = lambda: True
     await pair.mirror()
     pair.b.disk.volume.hold("flush")
     flushes = [asyncio.create_task(site.volume.flush()) for site in (pair.b, pair.a, pair.b)]
