@@ -1,6 +1,7 @@
 """The progress of long work. Every command and every job reports this type, and only the client formats it."""
 
 from storage_model.formats import Message
+from target.runtime.output.times import format_duration
 
 
 class Progress(Message, frozen=True):
@@ -20,8 +21,4 @@ class Progress(Message, frozen=True):
 
 def format_time_left(seconds: int) -> str:
     """Return a suffix such as ``, about 25 s``, or "" for 0."""
-    if seconds >= 7200:
-        return f", about {seconds / 3600:.1f} h"
-    if seconds >= 120:
-        return f", about {seconds // 60} min"
-    return f", about {seconds} s" if seconds else ""
+    return f", about {format_duration(seconds)}" if seconds else ""

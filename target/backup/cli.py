@@ -4,7 +4,6 @@ import argparse
 import os
 from collections.abc import Iterator
 from dataclasses import replace
-from datetime import UTC, datetime
 
 from storage_model.options.sizes import format_bytes
 from storage_model.quoting import escape_controls
@@ -35,15 +34,15 @@ from target.backup.model.requests import (
     DeleteResult,
     VaultResult,
 )
-from target.catalog.periods import format_age, format_timing
+from target.catalog.periods import format_timing
 from target.command_line.client import array_command
 from target.command_line.connection import SiteRule
 from target.command_line.snapshot_text import AT_HELP, KEEP_HELP, NAME_HELP, add_notes, format_restored_volumes
 from target.management.pair_control.exit_codes import NOT_REACHED, OK, USER_ERROR
 from target.runtime.output.blocks import BAD, GOOD, WARNING, Block, Paragraph, Styled, Table
+from target.runtime.output.times import TimeForm, format_duration, format_time
 from target.volumes.block_device import find_stable_path
 
-_MAX_UNIX_TIME = 2.0**37
 _ADD_EPILOG = """\
 The first transfer starts at once, and sends all data. Later ones send only the changes. Repeat the command to change a
 setting.
@@ -178,8 +177,8 @@ def _format_kept(point: RecoveryPoint) -> str:
         return "no longer (expired)"
     if point.kept_until is None:
         return f"without limit ({point.kept})"
-    until = datetime.fromtimestamp(min(point.kept_until, _MAX_UNIX_TIME), UTC)
-    return f"until {until:%Y-%m-%d %H:%M} ({point.kept})"
+    until = format_time(point.kept_until, TimeForm.MINUTE, is_utc=True)
+    return f"until {until} ({point.kept})"
 
 
 def _format_hold(point: RecoveryPoint) -> str:
@@ -195,7 +194,7 @@ def _format_list(result: BackupList) -> Iterator[Block]:
     heading = ("NAME", "RECOVERY POINT (UTC)", "AGE", "SENT", "FROM", "VAULT", "VOLUMES", "KEPT", "STATE")
     rows = []
     for each in result.points:
-        figures = format_age(each.age_seconds), format_bytes(each.sent_bytes)
+        figures = format_duration(each.age_seconds), format_bytes(each.sent_bytes)
         volumes = ",".join(volume.name for volume in each.volumes)
         state = f"damaged: {each.problem}" if each.problem else "valid"
         state += f"; lacks {','.join(each.provenance.lacks)}" if each.provenance.lacks else ""

@@ -34,12 +34,6 @@ def format_interval(seconds: int) -> str:
     return next(f"{seconds // length}{unit}" for unit, length in _INTERVAL_UNITS.items() if not seconds % length)
 
 
-def format_age(seconds: float) -> str:
-    """Return a duration, rounded down, such as ``90 s`` or ``3 h``."""
-    unit = next((each for each in ("d", "h", "min") if seconds >= 2 * _INTERVAL_UNITS[each]), "s")
-    return f"{max(0, int(seconds // _INTERVAL_UNITS[unit]))} {unit}"
-
-
 def find_period(time: float, length_seconds: int) -> int:
     """Return the number of the period that contains the Unix time ``time``. Weeks start on Monday."""
     return int((time - _FIRST_MONDAY) // length_seconds)

@@ -8,7 +8,6 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from datetime import datetime
 from itertools import groupby
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from initiator_shim.command_journal import open_journal
 from target.api.commands.events import Event
 from target.events.history import get_current_site, make_event
 from target.events.summary import summarize
+from target.runtime.output.times import TimeForm, format_time
 from target.testing.array import IscsiArray
 from target.testing.report_lines import Line, list_request_lines
 
@@ -131,7 +131,7 @@ class Report(logging.Handler):
             line = self._describe_event(event)
             lines.append(replace(line, text=f"{line.text}\n{traceback}".rstrip()))
         lines.sort(key=lambda line: line.time)
-        return [f"{datetime.fromtimestamp(line.time):%H:%M:%S.%f}  {line}" for line in lines]
+        return [f"{format_time(line.time, TimeForm.PRECISE_CLOCK)}  {line}" for line in lines]
 
     def _is_setup(self, event: Event) -> bool:
         return event.time < self._start or any(start <= event.time <= end for start, end in self._setups)

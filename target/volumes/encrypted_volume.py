@@ -26,7 +26,6 @@ KEY_BYTES = 64
 
 _MAX_INLINE_BYTES = 64 << 10
 """The largest request that is encrypted or decrypted on the event loop. Larger ones use a thread."""
-_MAX_KEY_FILE_BYTES = 64 << 10
 
 
 class BlockCipher:
@@ -84,7 +83,7 @@ class KeyFile:
             if not path.exists():
                 with write_atomically(path, may_replace=False) as file:  # another process may have just created it
                     file.write(os.urandom(KEY_BYTES))
-            key = read_secret_file(SecretSource(str(path), key_label="key file", separator=" "), _MAX_KEY_FILE_BYTES)
+            key = read_secret_file(SecretSource(str(path), key_label="key file", separator=" "))
         except OSError as error:
             fix = fix_for_path(error, path.parent, is_read_only=False)
             raise UserError(f"key file {path}: {error.strerror}", fix=fix) from None

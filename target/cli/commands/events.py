@@ -16,6 +16,7 @@ from target.command_line.client import Call, choosing_command, print_result
 from target.command_line.connection import SiteRule
 from target.events.summary import LiveSummary, summarize
 from target.runtime.output.blocks import BAD, WARNING, Block, Paragraph, Styled
+from target.runtime.output.times import format_time
 
 _FOLLOW_SECONDS = 1.0
 _LEVEL_STYLES = {"warning": WARNING, "error": BAD}
@@ -47,7 +48,7 @@ def _build_request(args: argparse.Namespace) -> EventsRequest:
 def _format_events(result: EventsResult) -> Iterator[Block]:
     width = max((len(event.site) for event in result.events), default=0)
     for event in result.events:
-        when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(event.time))
+        when = format_time(event.time)
         label = f"{when}  {event.site:{width}}  {event.level:7}  "
         yield Paragraph(Styled(label, _LEVEL_STYLES.get(event.level, "")), event.text)
     if not result.events:

@@ -1,13 +1,13 @@
 """The commands ``pairvol job list`` and ``cancel``. [IO]"""
 
 import argparse
-import time
 
 from target.api.commands.job import JOB_CANCEL, JOB_LIST, CancelResult, JobInfo, JobList
 from target.command_line.client import array_command
 from target.command_line.connection import SiteRule
 from target.command_line.progress_view import format_progress
 from target.runtime.output.blocks import Output, Table
+from target.runtime.output.times import format_time
 
 _CANCEL_EPILOG = """\
 The job's changes so far stay, as after a crash, and repeating its command completes them. A copy that it has started
@@ -26,7 +26,7 @@ def _format_list(result: JobList) -> Output:
         return f"no job is running at {result.site}"
     rows = []
     for job in result.jobs:
-        started = "-" if job.started_at is None else time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(job.started_at))
+        started = "-" if job.started_at is None else format_time(job.started_at)
         rows.append((str(job.id), started, job.command, job.origin, _describe_state(job)))
     return [Table(("ID", "STARTED", "COMMAND", "BY", "STATE"), rows, details=("STARTED", "BY"))]
 

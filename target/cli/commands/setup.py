@@ -6,7 +6,6 @@ import json
 import os
 import socket
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -22,6 +21,7 @@ from target.cli.systemd import ARRAY_SERVICE
 from target.command_line.command import LocalCommand
 from target.command_line.confirmation import add_confirmations
 from target.management.setup.options import DEFAULT_RETENTION, LINK_PORT, VAULT_PORT
+from target.runtime.output.times import TimeForm, format_time
 
 if TYPE_CHECKING:
     from target.configuration.site_record import Setup
@@ -173,7 +173,7 @@ def _format_result(result: JsonObject) -> Iterator[str]:
         yield "At a source, run this for each group. The token can add and read recovery points, so keep it secret:"
         yield format_command("  pairvol backup add NAME {}", token)
     if result.get("token"):
-        expiry = time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(result["expires_at"]))
+        expiry = format_time(result["expires_at"], TimeForm.MINUTE_AND_ZONE)
         yield f"At the second site, run this with its name and address. The token works once, until {expiry}:"
         command = "sudo pairvol join --systemd" if result.get("service") else "pairvol join"
         yield f"  {command} " + format_command("SITE --address IP {}", result["token"])

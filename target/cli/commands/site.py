@@ -1,7 +1,6 @@
 """The commands of ``pairvol site``: addresses, credentials, replacement and removal. [IO]"""
 
 import argparse
-import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -53,6 +52,7 @@ from target.command_line.client import Call, array_command, choosing_command
 from target.command_line.command import LocalCommand
 from target.command_line.connection import SiteRule, select_state_dir
 from target.runtime.output.blocks import BAD, GOOD, Block, Cell, Output, Styled, Table
+from target.runtime.output.times import TimeForm, format_time
 
 _EPILOG = """\
 Run this on the machine of the site that survives. Nothing changes until the token is used. Then the lost machine is
@@ -69,7 +69,8 @@ def _format_replace(result: SiteReplaceResult) -> str:
             f"{site} has been replaced, and {survivor} is copying the volumes to it; follow with pairvol status --watch"
         ) + _advise_rotation(result)
 
-    expiry = time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(result.expires_at))
+    assert result.expires_at is not None
+    expiry = format_time(result.expires_at, TimeForm.MINUTE_AND_ZONE)
     lines = [
         f"On the new machine, run this with its address. The token works once, until {expiry}:",
         format_command("  pairvol join {} --address {} {}", site, result.address, result.token),
@@ -118,9 +119,7 @@ def _format_credentials(result: CredentialListResult) -> Iterator[Block]:
 
 
 def _format_expiry(credential: Credential) -> str:
-    return (
-        "-" if credential.expires_at is None else time.strftime("%Y-%m-%d %H:%M", time.localtime(credential.expires_at))
-    )
+    return "-" if credential.expires_at is None else format_time(credential.expires_at, TimeForm.MINUTE)
 
 
 def _add_list_arguments(parser: argparse.ArgumentParser) -> None:

@@ -1,7 +1,6 @@
 """The commands of ``pairvol snapshot``. [IO]"""
 
 import argparse
-import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -24,6 +23,7 @@ from target.command_line.client import Call, array_command, choosing_command
 from target.command_line.connection import SiteRule
 from target.command_line.snapshot_text import AT_HELP, KEEP_HELP, NAME_HELP, add_notes, format_restored_volumes
 from target.runtime.output.blocks import BAD, GOOD, WARNING, Block, Paragraph, Styled, Table
+from target.runtime.output.times import format_time
 
 _CREATE_EPILOG = """\
 The snapshot is crash-consistent across all volumes of NAME, and is stored at one site only.
@@ -61,17 +61,13 @@ def _add_restore_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--abort", action="store_true", help="stop the restore, and return to the other site's data")
 
 
-def _format_time(snapshot: SnapshotInfo) -> str:
-    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(snapshot.created_at))
-
-
 def _format_created(result: SnapshotResult) -> str:
     volumes = ", ".join(result.volumes)
     return add_notes(result, f"snapshot {result.snapshot} of {result.name} created at {result.site}: {volumes}")
 
 
 def _format_restored(result: RestoreResult) -> str:
-    what = f"snapshot {result.snapshot} of {_format_time(result)}"
+    what = f"snapshot {result.snapshot} of {format_time(result.created_at)}"
     title = f"{result.name} restored to {what}: {format_bytes(result.restored_bytes)} written"
     if result.is_aborted:
         title = f"the restore of {result.name} to {what} is aborted"
@@ -95,7 +91,7 @@ def _format_list(result: SnapshotList) -> Iterator[Block]:
     rows = []
     for each in result.snapshots:
         used = format_bytes(each.used_bytes)
-        rows.append((each.name, each.snapshot, each.site, _format_time(each), used, _describe_state(each)))
+        rows.append((each.name, each.snapshot, each.site, format_time(each.created_at), used, _describe_state(each)))
     table = Table(("NAME", "SNAPSHOT", "SITE", "CREATED", "USED", "STATE"), rows, details=("CREATED", "USED"))
     yield table if rows else "no snapshots; take one with pairvol snapshot create NAME SNAPSHOT"
     yield from (Paragraph("note: ", note) for note in result.notes)

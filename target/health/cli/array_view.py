@@ -3,6 +3,7 @@
 from storage_model.options.sizes import format_bytes
 from target.api.array_report import ArrayReport, UnitReport
 from target.runtime.output.blocks import TITLE, WARNING, Block, Paragraph, Styled, Table
+from target.runtime.output.times import format_duration
 
 _UNIT_COLUMNS = "LUN", "VOLUME", "SIZE", "READ", "WRITTEN", "RESERVED", "BACKING STORE"
 _SESSION_COLUMNS = "HOST", "ADDRESS", "PORTAL GROUP", "UPTIME"
@@ -14,13 +15,13 @@ def format_array_report(report: ArrayReport, before: ArrayReport | None = None) 
     If ``before`` holds an earlier report, I/O is shown as rates since that report. Otherwise it is shown as totals
     since the array's first report.
     """
-    up = _format_duration(report.now - report.since)
+    up = format_duration(report.now - report.since)
     earlier = {} if before is None else {unit.lun: unit for unit in before.units}
     seconds = 0.0 if before is None else report.now - before.now
     units = [_unit_row(unit, earlier.get(unit.lun), seconds) for unit in report.units]
 
     sessions = [
-        (session.initiator, session.address, str(session.portal_group), _format_duration(report.now - session.since))
+        (session.initiator, session.address, str(session.portal_group), format_duration(report.now - session.since))
         for session in report.sessions
     ]
 
@@ -50,8 +51,3 @@ def _unit_row(unit: UnitReport, before: UnitReport | None, seconds: float) -> tu
 
 def _per_second(now: tuple[int, int], before: tuple[int, int], seconds: float) -> tuple[int, int]:
     return round((now[0] - before[0]) / seconds), round((now[1] - before[1]) / seconds)
-
-
-def _format_duration(seconds: float) -> str:
-    minutes, rest = divmod(max(0, round(seconds)), 60)
-    return f"{minutes // 60}:{minutes % 60:02}:{rest:02}"

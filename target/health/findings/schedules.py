@@ -13,7 +13,8 @@ from target.api.health_report import Finding, Kind, ScheduleSummary, suggest_bac
 from target.api.plan import LossKind
 from target.api.schedule_status import ScheduleKind, ScheduleStatus
 from target.api.site_facts import AbandonedRestore, DamagedBackup, SiteFacts, VaultFacts
-from target.catalog.periods import format_age, format_interval
+from target.catalog.periods import format_interval
+from target.runtime.output.times import format_duration
 
 GRACE_SECONDS = 30.0
 """The delay that a restart or a failover may cause before a schedule is overdue."""
@@ -163,8 +164,10 @@ def _describe_age(status: ScheduleStatus, now: float) -> str:
     if status.newest_at is None:
         return f"no {status.kind.product} is known"
     if status.newest_at > now + GRACE_SECONDS:
-        return f"the newest {status.kind.product} is dated {format_age(status.newest_at - now)} ahead of this clock"
-    return f"the newest {status.kind.product} is {format_age(now - status.newest_at)} old"
+        return (
+            f"the newest {status.kind.product} is dated {format_duration(status.newest_at - now)} ahead of this clock"
+        )
+    return f"the newest {status.kind.product} is {format_duration(now - status.newest_at)} old"
 
 
 def _report_failure(site: str, status: ScheduleStatus) -> Finding:

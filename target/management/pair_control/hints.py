@@ -1,7 +1,5 @@
 """Recovery hints: the next command to suggest after a rejected request."""
 
-from datetime import datetime
-
 from storage_model.pair.states import Refusal
 from storage_model.protocol.pair_json import (
     advise_resync,
@@ -12,6 +10,7 @@ from storage_model.protocol.pair_json import (
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.shell import format_command
 from target.api.advice import RESYNC, advise
+from target.runtime.output.times import format_time
 
 _HINTS_BY_VERB = {
     ("create", Refusal.RECORD_LOST): (
@@ -159,4 +158,4 @@ def format_suspended_since(status: PairStatus) -> str:
     """
     if not status.suspended_at:
         return ""
-    return f" since {datetime.fromtimestamp(status.suspended_at).isoformat(' ')}"
+    return f" since {format_time(status.suspended_at)}"

@@ -5,7 +5,6 @@ import math
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from datetime import datetime
 from functools import partial
 
 from storage_model.errors import UserError, list_names
@@ -25,6 +24,7 @@ from target.management.pair_control.operations import select_changed, take_over
 from target.management.pair_control.pair_plans import plan_change, plan_new_owner, plan_promotion
 from target.management.pair_control.progress import GroupProgress, is_restoring, measure_progress
 from target.management.pair_control.takeover import TakeoverResult, find_claim, plan_takeover
+from target.runtime.output.times import format_time
 
 POLL_SECONDS = 0.2
 _FIRST_POLL_SECONDS = 0.01
@@ -231,7 +231,7 @@ async def wait_for_restore(pairs: PairAccess, before: Sequence[PairUnit], report
     if any(each.image and each.image.state is ImageState.RESTORABLE for each in after if each.pair_name in selected):
         return OK  # no forced takeover was needed
 
-    taken_at = datetime.fromtimestamp(images[0].created_at).isoformat(" ")
+    taken_at = format_time(images[0].created_at)
     report.note(
         list_names(sorted(selected)),
         f"restored the data from before the resync of {taken_at}; the WWIDs are new, so reattach the hosts"

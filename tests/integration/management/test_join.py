@@ -91,7 +91,7 @@ async def test_join_with_a_wrong_clock_is_refused(sites: ManagedSites, monkeypat
     await sites.berlin.start()
     with monkeypatch.context() as patch:
         patch.setattr(exchange, "time", SimpleNamespace(time=lambda: time.time() - 72.5 * 3600))
-        with pytest.raises(UserError, match="the clock of the joining machine is 72 h behind that of berlin"):
+        with pytest.raises(UserError, match="the clock of the joining machine is 3 d behind that of berlin"):
             await sites.paris.join(token)
     assert (await sites.paris.join(token))["status"] == "joined"
 

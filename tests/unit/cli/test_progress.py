@@ -26,7 +26,7 @@ def test_copy_progress_shows_rate_and_remaining_time() -> None:
     assert format_at(15.0, 0) == "copying quorum: 100%, 16.0 MiB of 16.0 MiB"
 
 
-@pytest.mark.parametrize(("seconds", "text"), [(119, "119 s"), (250, "4 min"), (37800, "10.5 h")])
+@pytest.mark.parametrize(("seconds", "text"), [(119, "119 s"), (250, "4 min"), (37800, "10 h")])
 def test_long_remaining_time_is_shown_in_larger_units(seconds: int, text: str) -> None:
     assert format_progress(Progress("copying db", 0, seconds << 20, 1 << 20)).endswith(f"/s, about {text}")
 

@@ -19,13 +19,13 @@ REPORT = ArrayReport(
 
 def test_first_report_shows_totals() -> None:
     assert format_plain(format_array_report(REPORT)) == [
-        "iqn.example:array  version 0.2.0, up 1:01:01",
+        "iqn.example:array  version 0.2.0, up 61 min",
         "",
         "LUN  VOLUME  SIZE      READ               WRITTEN          RESERVED                  BACKING STORE",
         "0    disk    64.0 MiB  10 cmds, 40.0 KiB  2 cmds, 1.0 KiB  RESERVE by iqn.example:a  /srv/disk.img",
         "",
         "HOST           ADDRESS         PORTAL GROUP  UPTIME",
-        "iqn.example:a  192.0.2.1:5000  2             0:01:01",
+        "iqn.example:a  192.0.2.1:5000  2             61 s",
     ]
 
 
