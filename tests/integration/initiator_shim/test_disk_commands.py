@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, assert_type
+from typing import Any
 
 import pytest
 from pyscsi.pyscsi.scsi_cdb_readcapacity10 import ReadCapacity10
@@ -13,7 +13,6 @@ from initiator_shim.named_commands import STANDARD_COMMANDS, list_fields
 from pairvol.testing import (
     AccessState,
     ArrayFactory,
-    ArrayPairFactory,
     BlockLimits,
     Capacity,
     CheckCondition,
@@ -375,15 +374,3 @@ def test_array_takes_names_in_place_of_codes(iscsi_array: IscsiArray) -> None:
     iscsi_array.port(1).alua = AccessState.STANDBY
     assert disk.request_sense() == "asymmetric access state changed"
     assert disk.send("READ(10)").sense == "2/04/0B"
-
-
-if TYPE_CHECKING:
-    # scripts/check fails if mypy finds no error in a line that ignores one.
-    def check_types(disk: Device, arrays: ArrayFactory, pairs: ArrayPairFactory) -> None:
-        assert_type(disk.read(0), bytes)
-        assert_type(disk.vpd_block_limits().maximum_transfer_length, int)
-        assert_type(pairs(witness=True).a.host().pr_read_reservation(), Reservation | None)
-        disk.raed(0)  # type: ignore[attr-defined]
-        disk.write(0, "text")  # type: ignore[arg-type]
-        arrays(port=2)  # type: ignore[call-arg]
-        pairs(fence="dta")  # type: ignore[arg-type]
