@@ -34,13 +34,12 @@ READY_SECONDS = 20.0
 COMMANDS = ("sh", "console", "python")
 NOT_RUN = {
     "README.md": 1,
-    "scripts/README.md": 1,
     "target/docs/automation.md": 1,
     "target/docs/multipath.md": 2,
     "target/docs/operations.md": 3,
     "target/docs/quorum-disk.md": 5,
     "target/docs/volumes.md": 1,
-    "tests/README.md": 4,
+    "tests/campaigns/README.md": 5,
 }
 """The number of excluded blocks on each page. Exclude a block only if it needs root, other software or hours."""
 

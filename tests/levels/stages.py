@@ -41,13 +41,14 @@ RELEASE = (
     Stage("hosts", f"{_GUEST_TESTS} --suite hosts", after=("pages",)),
     Stage("upgrade", f"{_SYSTEM_TESTS} --suite upgrade --fork-server", after=("readme",)),
     # The stage "system" needs both cores, so the others run before or after it.
-    Stage("libiscsi", f"{_SYSTEM_TESTS} --suite libiscsi", after=("system",)),
-    Stage("package", "scripts/release --trial", after=("libiscsi",)),
-    Stage("newest", "scripts/verify pythons --newest", after=("package",)),
-    Stage("lowest", "scripts/verify lowest", after=("newest",)),
     Stage(
-        "models",
-        f"{_SYSTEM_TESTS} --suite models --fork-server --numprocesses 2 --dist worksteal",
+        "package",
+        "scripts/release --trial && scripts/verify pythons --newest && scripts/verify lowest",
+        after=("system",),
+    ),
+    Stage(
+        "campaigns",
+        f"{_SYSTEM_TESTS} --suite campaigns --fork-server --numprocesses 2 --dist worksteal",
         after=("system",),
     ),
     # The simulator has no real timeouts, so it can use the processor time that the other stages leave.
@@ -58,5 +59,5 @@ RELEASE = (
         is_low_priority=True,
     ),
     # Last, because it needs an idle machine.
-    Stage("benchmark", "scripts/bench --check", after=("hosts", "upgrade", "lowest", "models", "seeds")),
+    Stage("benchmark", "scripts/bench --check", after=("hosts", "upgrade", "package", "campaigns", "seeds")),
 )

@@ -20,13 +20,11 @@ class Suite(StrEnum):
     # scripts/check-release
     FAULTS = auto()
     HOSTS = auto()
-    MODELS = auto()
+    CAMPAIGNS = auto()
     UPGRADE = auto()
-    LIBISCSI = auto()
     PACKAGE = auto()
 
     # scripts/verify
-    AUTOMATION = auto()
     CEPH = auto()
     COMMANDS = auto()
     LINUX = auto()
@@ -60,15 +58,19 @@ PREFIXES = {
         "tests/system/ceph/test_two_gateways.py::test_the_standby_takes_over",
         "tests/system/ceph/test_two_sites.py::test_add_grow_snapshot_restore_and_failover",
     ),
-    Suite.MODELS: ("tests/campaigns/drills/", "tests/model_check/", "tests/simulation/"),
+    Suite.CAMPAIGNS: (
+        "tests/campaigns/drills/",
+        "tests/integration/iscsi/test_libiscsi_suites.py",
+        "tests/model_check/",
+        "tests/simulation/",
+    ),
     Suite.UPGRADE: ("tests/upgrade/", "tests/integration/scripts/test_version.py"),
-    Suite.LIBISCSI: ("tests/integration/iscsi/test_libiscsi_suites.py",),
     Suite.PACKAGE: ("tests/integration/scripts/test_wheel.py",),
-    Suite.AUTOMATION: ("tests/system/automation/",),
     Suite.CEPH: ("tests/system/ceph/",),
     Suite.COMMANDS: (
         "tests/simulation/management/test_contract.py::test_all_commands",
         "tests/simulation/management/test_interruptions.py::test_no_command_is_left_half_done",
+        "tests/system/automation/",
     ),
     Suite.LINUX: ("tests/system/linux/",),
     Suite.PACEMAKER: ("tests/system/clusters/",),
@@ -82,7 +84,7 @@ def find_suites(system_test_id: str) -> set[Suite]:
     """Return the suites of a test that is slow, or needs root or other programs."""
     listed = {suite for suite, prefixes in PREFIXES.items() if system_test_id.startswith(prefixes)}
     if Suite.COMMANDS in listed:
-        listed.remove(Suite.MODELS)  # which has the rest of their folder
+        listed.discard(Suite.CAMPAIGNS)  # which has the rest of the simulator's tests
     return listed or {Suite.SYSTEM}
 
 

@@ -1,4 +1,4 @@
-"""The runner of the drills: disasters in running installations, and the recovery from each. See tests/README.md."""
+"""The runner of the drills: disasters, and the recovery from each. See tests/campaigns/README.md."""
 
 import argparse
 import asyncio

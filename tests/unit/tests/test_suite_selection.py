@@ -107,7 +107,7 @@ def list_suites(*commands: str) -> list[str]:
     for command in commands:
         if command == "scripts/verify debian":
             suites += list_suites(*(stage.command for stage in stages.TEST))
-        elif command == "scripts/release --trial":
+        elif command.startswith("scripts/release --trial"):
             suites += list_suites((ROOT / "scripts/packaging/release.py").read_text())
         elif "--collect-only" not in command:
             suites += re.findall(r"--suite[ =](\w+)", command)
@@ -142,6 +142,6 @@ def test_suites_divide_a_folder_without_gap_or_overlap() -> None:
 
     quick = collect("--suite=quick")
     system = collect("--system", "--suite=system")
-    models = collect("--system", "--suite=models")
-    assert quick and system and models
-    assert sorted([*quick, *system, *models]) == sorted(collect("--system"))
+    campaigns = collect("--system", "--suite=campaigns")
+    assert quick and system and campaigns
+    assert sorted([*quick, *system, *campaigns]) == sorted(collect("--system"))
