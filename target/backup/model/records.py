@@ -3,6 +3,7 @@
 Each is a header line with the format's version and the SHA-256 of the rest, and then one line of JSON.
 """
 
+import re
 from hashlib import sha256
 from typing import Annotated, TypeVar
 
@@ -10,11 +11,13 @@ from msgspec import Meta, field
 
 from storage_model.formats import Stored, Unsigned
 from target.backup.model.protocol import BeginRequest
+from target.migrations.vault import VAULT_RECORDS, convert_record
 
-FORMAT_VERSION = 1
+FORMAT_VERSION = VAULT_RECORDS.latest
 MAX_RECORD_BYTES = 16 << 20
 REFERENCE_BYTES = 32
 _MAGIC = b"pairvol-vault"
+_HEADER = re.compile(_MAGIC + rb" ([0-9]{1,9}) ")
 
 _RecordT = TypeVar("_RecordT", bound=Stored)
 
@@ -52,15 +55,17 @@ def encode_record(record: Stored, min_bytes: int = 0) -> bytes:
     return _make_header(body) + b"\n" + body
 
 
-def decode_record(kind: type[_RecordT], data: bytes) -> _RecordT:
-    """Parse the result of :func:`encode_record`. Raises ValueError, with the reason."""
+def decode_record(kind: type[_RecordT], data: bytes, name: str) -> _RecordT:
+    """Parse the result of :func:`encode_record` of this or an earlier release, from the file ``name``.
+
+    Raises ValueError with the reason if it is damaged, and UserError if a later release has written it.
+    """
     header, _, body = data.partition(b"\n")
-    expected = _make_header(body)
-    if header == expected:
-        return kind.decode(body)
-    is_intact = header.split()[::2] == expected.split()[::2]
-    raise ValueError("another version of pairvol has written it" if is_intact else "its checksum is wrong")
+    match = _HEADER.match(header)
+    if match is None or header != _make_header(body, number := int(match[1])):
+        raise ValueError("its checksum is wrong")
+    return kind.decode(convert_record(body, number, name))
 
 
-def _make_header(body: bytes) -> bytes:
-    return b"%s %d %s" % (_MAGIC, FORMAT_VERSION, sha256(body).hexdigest().encode())
+def _make_header(body: bytes, number: int = FORMAT_VERSION) -> bytes:
+    return b"%s %d %s" % (_MAGIC, number, sha256(body).hexdigest().encode())

@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
+from storage_model.errors import UserError
 from storage_model.formats import Stored
 from storage_model.volume import MediumFailure, SpaceExhausted, VolumeError
 from target.backup.model.policy import Policy
@@ -122,7 +123,8 @@ class Archive:
         """Read the backup's manifests and records from its directory.
 
         A repeated call reads only the manifests and the policy that were unreadable, and new manifests. A manifest can
-        be new because its write reached the disk although it reported an error.
+        be new because its write reached the disk although it reported an error. Raises UserError if a later release
+        has written one of the records.
         """
         suffixes: dict[str, set[str]] = {}  # by the file name of each manifest
         for match in filter(None, map(_FILE_NAME.fullmatch, await self.files.list_names(self._directory))):
@@ -206,7 +208,7 @@ class Archive:
         try:
             for path in list_copies(self._path(point)):
                 await load_record(self.files, Manifest, [path])
-        except ValueError:
+        except (ValueError, UserError):  # the other copy was readable, so the format number is damaged
             log.warning("vault: a copy of the manifest %s is damaged; writing it again", self._path(point))
             await save_record(self.files, self._path(point), point.manifest)
 

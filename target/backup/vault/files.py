@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Protocol, TypeAlias, TypeVar
 
+from storage_model.errors import UserError
 from storage_model.formats import Stored
 from storage_model.volume import Buffer, VolumeError
 from target.backup.model.records import MAX_RECORD_BYTES, decode_record, encode_record
@@ -71,15 +72,21 @@ def list_copies(path: str) -> list[str]:
 
 
 async def load_record(files: VaultFiles, kind: type[_RecordT], paths: Sequence[str]) -> _RecordT:
-    """Return the first intact one of the copies ``paths``. Raises ValueError, with the reason."""
+    """Return the first intact one of the copies ``paths``. Raises ValueError, with the reason.
+
+    If there is none because a later release has written the record, raise UserError, so that no caller replaces it.
+    """
     reasons = []
+    refusal = None
     for path in paths:
         try:
             (data,) = await files.read([(path, 0, MAX_RECORD_BYTES)], is_uncached=True)
-            return decode_record(kind, data)
+            return decode_record(kind, data, path)
         except (ValueError, VolumeError) as error:
             reasons.append(str(error))
-    raise ValueError(reasons[0])
+        except UserError as error:  # the checksum does not cover the format number, so this copy may only be damaged
+            refusal = error
+    raise refusal or ValueError(reasons[0])
 
 
 async def save_record(files: VaultFiles, path: str, record: Stored) -> None:
@@ -95,7 +102,7 @@ async def overwrite_record(files: VaultFiles, path: str, record: Stored) -> None
     An error or a crash can damage one copy. The other is then intact.
     """
     copies = list_copies(path)
-    with suppress(ValueError):
+    with suppress(ValueError, UserError):
         await load_record(files, type(record), copies[:1])
         copies.reverse()  # an intact copy is overwritten last
     for copy in copies:

@@ -43,7 +43,7 @@ _SHORTAGE_PAUSE_FACTOR = 10
 class PointKeeper(Protocol):
     """The part of ``Vault`` that transfers need. That class documents the members."""
 
-    unreadable: dict[str, str]
+    unreadable: dict[str, UserError | VolumeError]
 
     def open_backup(self, name: str) -> VaultBackup: ...
 

@@ -120,7 +120,7 @@ class VaultService:
         return next((each.damaged.get(point.volume, ()) for each in inventory.points if each.id == point.id), None)
 
     def gather_facts(self) -> VaultFacts:
-        damaged = [DamagedBackup(name, (), error) for name, error in self.vault.unreadable.items()]
+        damaged = [DamagedBackup(name, (), str(error)) for name, error in self.vault.unreadable.items()]
         for name, points in self.vault.list_points().items():
             if found := [each for each in points if each.problem]:
                 site = next((each.site for each in reversed(points) if each.volumes), "")

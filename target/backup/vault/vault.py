@@ -79,7 +79,7 @@ class Vault:
         self._cache = NodeCache()
         self._loading = Lock()
         self._is_loaded = False
-        self.unreadable: dict[str, str] = {}
+        self.unreadable: dict[str, UserError | VolumeError] = {}
         """The error for each backup whose directory could not be read, by its name."""
 
         self.handlers: dict[CommandSpec[Any, Any], Callable[[Any], Awaitable[Any]]] = {
@@ -119,7 +119,7 @@ class Vault:
         except (UserError, VolumeError) as error:
             log.error("vault: cannot read the backup %s: %s", name, error)
             if len(self.unreadable) < MAX_BACKUPS:
-                self.unreadable[name] = str(error)
+                self.unreadable[name] = error
             return
         if not archive.is_unused:
             self._backups[name] = VaultBackup(archive)
@@ -151,8 +151,10 @@ class Vault:
     async def _list(self, request: ListRequest) -> Inventory:
         if (name := request.name) is None:
             return Inventory(self._site, self._clock(), tuple(each[-1] for each in self.list_points().values()))
-        if name in self.unreadable:
-            raise UserError(f"it cannot read {name}: {self.unreadable[name]}", fix="correct that, and restart it")
+        if isinstance(error := self.unreadable.get(name), UserError):
+            raise error.within(f"it cannot read {name}")
+        if error is not None:
+            raise UserError(f"it cannot read {name}: {error}", fix="correct that, and restart it")
         return self.get_inventory(name)
 
     def get_inventory(self, name: str) -> Inventory:
