@@ -27,6 +27,7 @@ from target.management.setup.site_directory import SiteDirectory, check_can_list
 from target.network.certificates import generate_service_certificate
 from target.network.key_pair import KeyPair
 from target.network.tls import create_context
+from target.replication.witness.key_file import check_format
 from target.replication.witness.server import ServerCredentials, WitnessServer
 from target.runtime.signals import handle_signals
 from target.state.state_directory import check_is_private
@@ -79,6 +80,7 @@ class WitnessDirectory:
 
         This can be repeated, also while the witness is running.
         """
+        check_format(self.path)
         old = self._load()
         identity = self._plan(old, host and _parse_host(host), port, listen and listen.strip("[]"))
         if identity != old:
@@ -89,6 +91,7 @@ class WitnessDirectory:
         return identity.token
 
     def read_token(self) -> WitnessToken:
+        check_format(self.path)
         return self._require().token
 
     def read_listen_host(self) -> str:
@@ -96,6 +99,7 @@ class WitnessDirectory:
 
     def rotate(self) -> WitnessToken:
         """Replace the secret, the key and the certificate, and return the new token."""
+        check_format(self.path)
         old = self._require().settings
         self._save(identity := _Identity.generate(old.host, old.listen, old.port))
         return identity.token

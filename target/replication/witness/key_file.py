@@ -19,24 +19,39 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 from storage_model.errors import UserError
+from target.migrations.witness import WITNESS_KEYS
 from target.replication.witness.transactions import Code, RequestError
 from target.volumes.two_pass_copy import leave_empty_log
 
 log = logging.getLogger("pairvol.witness")
 
 FILE_NAME = "keys.sqlite"
-FORMAT_VERSION = 1
+FORMAT_VERSION = WITNESS_KEYS.latest
 """The format number of the witness's whole state directory, which is stored as PRAGMA user_version."""
 MAX_KEYS = 100_000
 MAX_DATABASE_BYTES = 128 << 20
 """The limit for all keys and values together."""
 MAX_CHECKPOINT_DELAY_SECONDS = 5.0
 """The time after a commit in which a change of the file counts as SQLite's own."""
+_LATER_FORMAT_FIX = "install that version again, or set up a new witness with an empty --state-dir"
+_USER_VERSION = slice(60, 64)
+"""The place of the format number in the header of an SQLite file."""
+_SETTINGS = "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; PRAGMA wal_autocheckpoint = 1;"
 _SCHEMA = """
-    PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; PRAGMA wal_autocheckpoint = 1;
     CREATE TABLE IF NOT EXISTS keys (key BLOB PRIMARY KEY, value BLOB NOT NULL);
     CREATE TABLE IF NOT EXISTS last_commit (id INTEGER PRIMARY KEY, time REAL NOT NULL);
 """
+
+
+def check_format(directory: Path) -> None:
+    """Raise UserError if a later release has written the witness's ``directory``. Blocks.
+
+    This works while another process has the database open. In that process, it would release the lock.
+    """
+    path = directory / FILE_NAME
+    with suppress(OSError), path.open("rb") as file:  # the witness reports such an error at its start
+        if (header := file.read(_USER_VERSION.stop)).startswith(b"SQLite format 3"):
+            WITNESS_KEYS.check(int.from_bytes(header[_USER_VERSION]), str(path), _LATER_FORMAT_FIX)
 
 
 class KeyDatabase:
@@ -57,8 +72,7 @@ class KeyDatabase:
                 self._database = sqlite3.connect(self._path, timeout=0, check_same_thread=False)
                 on_error.enter_context(closing(self._database))
                 self._database.execute("PRAGMA locking_mode = EXCLUSIVE")
-                self._check_format()
-                self._database.executescript(f"{_SCHEMA} PRAGMA user_version = {FORMAT_VERSION};")
+                self._upgrade()
 
                 self._inode = self._path.stat().st_ino % (1 << 63)  # SQLite's integers are signed
                 self._discard_if_restored(changed_at)
@@ -111,13 +125,17 @@ class KeyDatabase:
         except OSError:
             return 0
 
-    def _check_format(self) -> None:
+    def _upgrade(self) -> None:
+        """Give a new database, or that of an earlier release, the present format. The conversion is one transaction."""
         (number,) = self._database.execute("PRAGMA user_version").fetchone()
-        if number > FORMAT_VERSION:
-            raise UserError(
-                f"{self._path}: written by a later version of pairvol (format {number}, not {FORMAT_VERSION})",
-                fix="install that version again, or set up a new witness with an empty --state-dir",
-            )
+        WITNESS_KEYS.check(number, str(self._path), _LATER_FORMAT_FIX)
+
+        self._database.executescript(_SETTINGS)
+        with self._database:
+            self._database.execute("BEGIN")
+            WITNESS_KEYS.convert(self._database, number)
+            self._database.execute(f"PRAGMA user_version = {FORMAT_VERSION}")
+        self._database.executescript(_SCHEMA)
 
     def _discard_if_restored(self, changed_at: float) -> None:
         self._database.execute("DELETE FROM last_commit WHERE id != ?", (self._inode,))
