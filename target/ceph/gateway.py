@@ -21,6 +21,7 @@ from target.ceph.membership import HEARTBEAT_SECONDS, MEMBER_TIMEOUT_SECONDS, Me
 from target.ceph.rbd_image import RbdImage
 from target.ceph.rbd_volume import RbdVolume
 from target.ceph.record import GatewayMember, GatewayRecord
+from target.ceph.record_upgrade import upgrade_record
 from target.volumes.network_volume import ServerLost
 from target.volumes.path_errors import CephUnreachable
 
@@ -126,6 +127,7 @@ class Gateway:
             try:
                 async with asyncio.TaskGroup() as tasks:
                     await self.volume.image.create_record()
+                    await upgrade_record(self.volume.image)
                     membership = self.membership
                     for work in (
                         membership.run_heartbeat,

@@ -19,6 +19,7 @@ from storage_model.shell import format_command
 from storage_model.volume import MediumFailure, VolumeError
 from target.ceph.connection import REQUIRED_SETTINGS, CephConnection, ImageName, ImageUnusable, name_record_object
 from target.ceph.record import GatewayHeartbeat, GatewayRecord
+from target.migrations.ceph_record import convert_heartbeat
 from target.runtime.worker_threads import WorkerThreads
 from target.volumes.network_volume import DoneCallback, ServerLost
 from target.volumes.system_modules import NATIVE_CALLBACK_SOURCES
@@ -81,6 +82,7 @@ class RbdImage(CephConnection):
         """Called when a gateway announces that it has changed the gateway record. Notifications can be lost."""
         self._loop = asyncio.get_running_loop()
         self._closing: asyncio.Future[None] | None = None
+        self._stored_heartbeats: dict[tuple[str, GatewayHeartbeat], bytes] = {}  # those of the last read, by client
 
         # Separate pools, so that a heartbeat never queues behind stalled image I/O or an unacknowledged notify.
         self._record_threads = WorkerThreads(1, "record")
@@ -462,8 +464,8 @@ class RbdImage(CephConnection):
 
         await self._call(self._record_threads, watch)
 
-    async def read_record(self) -> tuple[GatewayRecord, dict[str, GatewayHeartbeat]]:
-        """Read the gateway record and each gateway's heartbeat, keyed by Ceph client, in one atomic operation."""
+    async def read_omap(self) -> dict[str, bytes]:
+        """Read the stored form of the gateway record and of the heartbeats, in one atomic operation."""
 
         def read() -> dict[str, bytes]:
             with self._rados.ReadOpCtx() as reading:
@@ -471,28 +473,44 @@ class RbdImage(CephConnection):
                 self._pool.operate_read_op(reading, self.record_object)
                 return dict(values)
 
-        omap = await self._call(self._record_threads, read)
+        return await self._call(self._record_threads, read)
+
+    async def read_record(self) -> tuple[GatewayRecord, dict[str, GatewayHeartbeat]]:
+        """Read the gateway record and each gateway's heartbeat, keyed by Ceph client, in one atomic operation."""
+        omap = await self.read_omap()
         try:
-            heartbeats = {
-                key[len(_HEARTBEAT_PREFIX) :]: GatewayHeartbeat.decode(text)
-                for key, text in omap.items()
-                if key.startswith(_HEARTBEAT_PREFIX)
+            # A paused gateway of an earlier release can still write one heartbeat after the record was converted.
+            stored = {
+                (client, GatewayHeartbeat.decode(convert_heartbeat(text))): text
+                for client, text in _select_heartbeats(omap).items()
             }
-            return GatewayRecord.decode(omap["record"]), heartbeats
+            record = GatewayRecord.decode(omap["record"])
         except (KeyError, ValueError) as error:
             raise ImageUnusable(f"{self.name}: cannot read the gateway record {self.record_object}: {error}") from None
+        self._stored_heartbeats = stored
+        return record, dict(stored.keys())
 
     async def write_record(self, record: GatewayRecord, evicted: Mapping[str, GatewayHeartbeat | None]) -> bool:
         """Store the next version of the gateway record by compare-and-swap, and delete evicted gateways' heartbeats.
 
         Returns False if the stored version has changed, or if an evicted client has sent a new heartbeat.
         """
+        texts = {
+            client: self._stored_heartbeats.get((client, heartbeat), heartbeat.encode().encode()) if heartbeat else b""
+            for client, heartbeat in evicted.items()
+        }
+        return await self._swap_record(record, texts)
 
+    async def replace_omap(self, omap: Mapping[str, bytes], record: GatewayRecord) -> bool:
+        """Like :meth:`write_record`, but delete all heartbeats. Returns False if one of them differs from ``omap``."""
+        return await self._swap_record(record, dict.fromkeys(record.members, b"") | _select_heartbeats(omap))
+
+    async def _swap_record(self, record: GatewayRecord, deleted_heartbeats: Mapping[str, bytes]) -> bool:
         def write() -> bool:
             with self._rados.WriteOpCtx() as change:
                 change.omap_cmp("version", str(record.version - 1))
-                for client, heartbeat in evicted.items():
-                    change.omap_cmp(_HEARTBEAT_PREFIX + client, heartbeat.encode() if heartbeat else "")
+                for client, text in deleted_heartbeats.items():
+                    change.omap_cmp(_HEARTBEAT_PREFIX + client, text.decode(errors="replace"))
                     self._pool.remove_omap_keys(change, (_HEARTBEAT_PREFIX + client,))
                 self._pool.set_omap(change, ("version", "record"), (b"%d" % record.version, record.encode().encode()))
 
@@ -529,6 +547,11 @@ class RbdImage(CephConnection):
         if not self._is_notify_pending:
             self._is_notify_pending = True
             _ = self._call(self._notify_threads, notify)
+
+
+def _select_heartbeats(omap: Mapping[str, bytes]) -> dict[str, bytes]:
+    prefix = _HEARTBEAT_PREFIX
+    return {key.removeprefix(prefix): text for key, text in omap.items() if key.startswith(prefix)}
 
 
 def _list_ranges(

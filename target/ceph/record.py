@@ -15,9 +15,10 @@ from storage_model.protocol.unit_frames import UnitParameters
 from storage_model.reservations.persistent import PersistentReservation
 from storage_model.reservations.replicated import ReservationEffects, ReservationProposal, ReservationUpdate
 from storage_model.standards.scsi_sense import AscAscq
+from target.migrations.ceph_record import GATEWAY_RECORD
 from target.scsi.unit.sanitize_state import MediumOperation
 
-FORMAT_VERSION = 2
+FORMAT_VERSION = GATEWAY_RECORD.latest
 _ONE_GATEWAY = "an image with a pair or from pairvol volume add allows one gateway only"
 MAX_GATEWAYS = 8
 _NO_EFFECTS = ReservationEffects(ITNexus("", bytes(6)), 0)
