@@ -15,7 +15,7 @@ from target.ceph.rbd_image import RbdImage
 from target.ceph.record import GatewayRecord
 from target.ceph.record_upgrade import upgrade_record
 from target.scsi.unit.sanitize_state import EraseMethod
-from tests.upgrade.samples import HOLDER, PATTERN, RESERVATION_KEYS, Sample
+from tests.upgrade.standalone_samples import HOLDER, PATTERN, RESERVATION_KEYS, Sample
 
 RELEASES = Sample.CEPH.list_releases()
 FORMAT_1 = RELEASES[0]

@@ -8,7 +8,7 @@ import pytest
 from storage_model.standards.scsi_pages import vpd_page
 from target.configuration.schema import write_table
 from target.emulator.device_profiles.files import load_device_profile
-from tests.upgrade.samples import Sample
+from tests.upgrade.standalone_samples import Sample
 
 
 @pytest.mark.parametrize("release", Sample.PROFILE.list_releases())

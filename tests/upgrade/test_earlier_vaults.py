@@ -40,7 +40,7 @@ from target.migrations.vault import convert_vault
 from target.state.site_files import SiteFiles
 from tests.support.backups import read_all
 from tests.support.managed_sites import ManagedSite
-from tests.upgrade.samples import POINTS, RETENTION, RETIRED, UNNUMBERED_VAULT, Sample
+from tests.upgrade.standalone_samples import POINTS, RETENTION, RETIRED, UNNUMBERED_VAULT, Sample
 
 RELEASES = Sample.VAULT.list_releases()
 SHOP = list(POINTS["shop"])

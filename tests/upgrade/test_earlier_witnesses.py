@@ -19,7 +19,7 @@ from target.management.setup.witness_service import WitnessDirectory
 from target.migrations.witness import WITNESS_KEYS as CHAIN
 from target.replication.witness.key_file import FILE_NAME, KeyDatabase
 from target.replication.witness.server import WitnessServer
-from tests.upgrade.samples import EMBEDDED_WITNESS, WITNESS_KEYS, Sample
+from tests.upgrade.standalone_samples import EMBEDDED_WITNESS, WITNESS_KEYS, Sample
 
 RELEASES = Sample.WITNESS.list_releases()
 

@@ -11,7 +11,7 @@ from target.migrations.ceph_record import GATEWAY_RECORD
 from target.migrations.vault import VAULT_RECORDS
 from target.migrations.witness import WITNESS_KEYS
 from tests.upgrade.formats import NUMBERS
-from tests.upgrade.samples import UNRELEASED, Sample
+from tests.upgrade.standalone_samples import UNRELEASED, Sample
 
 _CHAINS = {Sample.VAULT: VAULT_RECORDS, Sample.WITNESS: WITNESS_KEYS, Sample.CEPH: GATEWAY_RECORD}
 
@@ -32,6 +32,6 @@ def read_numbers(sample: Sample, release: str, directory: Path) -> set[int]:
 def test_samples_have_exactly_the_formats_that_this_checkout_opens(sample: Sample, tmp_path: Path) -> None:
     area = sample.name.lower()
     numbers = set().union(*(read_numbers(sample, each, tmp_path / each) for each in sample.list_releases()))
-    command = f"python -m tests.upgrade.writers.samples {UNRELEASED} --only {area}"
+    command = f"python -m tests.upgrade.writers.standalone_samples {UNRELEASED} --only {area}"
     assert max(numbers) == NUMBERS[area], f"a new format needs a sample: run {command}"
     assert numbers == {*_CHAINS[sample].steps, NUMBERS[area]}, "each earlier format needs a step in target/migrations"

@@ -1,6 +1,6 @@
 """The samples of stored data that opens without an array's state directory, and the data that is in them.
 
-``tests.upgrade.writers.samples`` lets the code of each release write them.
+``tests.upgrade.writers.standalone_samples`` lets the code of each release write them.
 """
 
 from enum import StrEnum

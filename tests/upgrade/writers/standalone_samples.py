@@ -1,6 +1,6 @@
-"""Write the samples of ``tests.upgrade.samples``: ``scripts/ceph python -m tests.upgrade.writers.samples RELEASE``.
+"""Let the commands of a release write the samples of ``tests.upgrade.standalone_samples``.
 
-Each sample is the result of the release's own commands. Only that of Ceph needs ``scripts/ceph``.
+Run ``scripts/ceph python -m tests.upgrade.writers.standalone_samples RELEASE``. Only Ceph's sample needs that prefix.
 """
 
 import argparse
@@ -34,7 +34,7 @@ from tests.support.managed_sites import TIMEOUT_SECONDS
 from tests.upgrade.freeze import TAR_OPTIONS
 from tests.upgrade.frozen import run_tar
 from tests.upgrade.history import export_release
-from tests.upgrade.samples import (
+from tests.upgrade.standalone_samples import (
     EMBEDDED_WITNESS,
     HOLDER,
     PATTERN,
@@ -278,7 +278,7 @@ _WRITERS = {
 
 def main() -> None:
     kinds = {each.name.lower(): each for each in Sample}
-    parser = argparse.ArgumentParser(prog="python -m tests.upgrade.writers.samples", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.upgrade.writers.standalone_samples", description=__doc__)
     parser.add_argument(
         "release", help=f"a name in tests.upgrade.history, or {UNRELEASED} or {RELEASE} for this checkout"
     )
