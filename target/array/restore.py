@@ -410,7 +410,7 @@ class Restores:
 
     async def _write_back(self, source: RestoreSource, restore: Restore) -> None:
         for name in source.list_wwids():  # an older state directory must not serve half-restored data either
-            await self._volumes.require(name).start_incarnation()
+            await self._volumes.require(name).records.start_incarnation()
         await source.write_back(restore)
         log.info("%s: the volumes are restored", restore.label)
 

@@ -31,18 +31,14 @@ from target.array.offline_volumes import (
     find_offline,
     make_placeholders,
 )
-from target.array.served_volume import (
-    ServedVolume,
-    VolumeContext,
-    close_unused_store,
-    make_store_identity,
-    make_throttle,
-    open_store,
-)
+from target.array.served_volume import ServedVolume, make_throttle
 from target.array.snapshot_services import SnapshotServices
 from target.array.storage import Storage
 from target.array.store_identity import StoreIdentity
+from target.array.store_opening import close_unused_store, make_store_identity, open_store
 from target.array.store_stamps import StoreStamps
+from target.array.volume_context import VolumeContext
+from target.array.volume_start import create_volume, replay_mirrored_write
 from target.catalog.groups import Groups
 from target.configuration.config import ArrayConfig
 from target.configuration.login import LoginConfig
@@ -409,7 +405,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         for volume, backend in list(backends.items()):
             pair = config.find_pair(volume)
             known = None if pair is None else stored.get(pair.name)
-            self._served[volume.name] = await ServedVolume.create(self._context, volume, backend, pair, known)
+            self._served[volume.name] = await create_volume(self._context, volume, backend, pair, known)
             volume_ids[volume.name] = backends.pop(volume).volume_id
 
             content = self[volume.name].content
@@ -423,7 +419,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         await storage.closed_volumes.clear(volume_ids)
         for name in volume_ids:
             if (pair := config.find_pair(self[name].config)) is not None:
-                await self[name].replay_mirrored_write(pair)
+                await replay_mirrored_write(storage, self[name], pair)
 
     def attach_pairs(self, pairs: Sequence[PairConfig], peer: Peer | None) -> None:
         """Attach all of ``pairs`` to their volumes, or none. Raises UserError."""

@@ -274,7 +274,7 @@ async def _find_continuation(
     with suppress(UserError, VolumeError):  # a new plan replaces the store
         if not can_continue and source.has_begun and request.file is None and request.directory is None:
             for name in names:
-                await array.volumes.require(name).check_responds()
+                await array.volumes.require(name).stalls.check_responds()
             has_lost_writes = any(array.volumes[each].filter.has_lost_writes for each in names)
             can_continue = not has_lost_writes and await source.is_half_restored()
     return replace(order, token=request.token or order.token) if can_continue else None
@@ -350,7 +350,7 @@ async def _measure(
         data_bytes = await report_while(context, scan, lambda: f"measuring {describe_point(point)}")
         return RestoreSize(changed_bytes=data_bytes, growth_bytes=data_bytes, is_compared=False)
 
-    await served.check_responds()
+    await served.stalls.check_responds()
     copier = Copier()
     is_compared = volume.name not in repair.rewritten
     image = VolumeImage(get_size(context.array, volume), served.filter)

@@ -358,7 +358,7 @@ class BackupJob(ScheduledJob[BackupSchedule]):
         schedule = self.schedule
         started_at = time.time()
         for volume in list_members(array, self.name):
-            await volume.check_responds()
+            await volume.stalls.check_responds()
             await end_line_if_emptied(self._marks, self.name, volume)
         provenance = replace(await self._compare(vault), is_manual=is_manual)  # again, after the wait for a slot
         self._list_volumes(provenance)  # raises if they cannot be backed up now

@@ -198,7 +198,7 @@ async def _create(context: Context, request: SnapshotRequest) -> SnapshotResult:
 async def check_disks_respond(array: Array, volumes: Iterable[str]) -> None:
     """Raise UserError if the disk of one of ``volumes`` hangs. The work on snapshots has no deadline of its own."""
     for volume in filter(None, map(array.volumes.get, volumes)):
-        await volume.check_responds()
+        await volume.stalls.check_responds()
 
 
 async def list_space_needs(

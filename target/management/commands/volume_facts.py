@@ -188,7 +188,7 @@ async def inspect_site(context: Context, request: VolumeRequest) -> SiteSurvey:
 async def probe_data(context: Context, request: VolumeRequest) -> Content:
     """Search the online volume for data, by the same test as ``pairvol cci paircreate``."""
     volume = context.array.volumes[request.name]
-    return await volume.run_while_responding(lambda: scan_content(volume.filter))
+    return await volume.stalls.run_while_responding(lambda: scan_content(volume.filter))
 
 
 @step("volume.measure-data", is_read_only=True)

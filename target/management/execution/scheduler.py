@@ -73,7 +73,7 @@ class _SnapshotJob(ScheduledJob[SnapshotSchedule]):
         if self._is_due():
             members = list_members(array, self.name)
             for volume in members:
-                await volume.check_responds()
+                await volume.stalls.check_responds()
             label = array.snapshots.table.name_after_time(SCHEDULED_PREFIX, time.time(), self.name)
             await take_snapshot(array, [each.name for each in members], self.name, label, SnapshotKind.SCHEDULED)
             await self._expire(peer_times)

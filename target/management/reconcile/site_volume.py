@@ -328,7 +328,7 @@ class SiteVolume:
         if (served := self._array.volumes.get(self.name)) is not None:
             with suppress(StoreUnresponsive):  # the side files stay on a hung disk, like the volume's file
                 erase = partial(self._array.snapshots.erase, self.name, "the volume was removed")
-                await served.run_while_responding(erase)
+                await served.stalls.run_while_responding(erase)
 
     async def _forget_recovery_state(self) -> None:
         """Delete the volume's snapshots and restore. This precedes its removal, after which nothing would resume it."""

@@ -190,7 +190,7 @@ MUTANTS = [
     Mutant(
         "command-waits-for-a-hung-disk",
         "target/management/commands/snapshots.py",
-        "await volume.check_responds()",
+        "await volume.stalls.check_responds()",
         "pass",
         "store-hung/snapshot-delete-oldest/berlin",
         "ENDS: `snapshot delete .* does not end",

@@ -341,7 +341,9 @@ def test_hung_disk_at_the_peer_does_not_refuse_a_restore(
     array_pair: ArrayPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     b = array_pair.b
-    monkeypatch.setattr(b.array.volumes["data"], "check_responds", AsyncMock(side_effect=StoreUnresponsive("stalled")))
+    monkeypatch.setattr(
+        b.array.volumes["data"].stalls, "check_responds", AsyncMock(side_effect=StoreUnresponsive("stalled"))
+    )
     context = Mock(array=b.array, site="b")
     with b.device(1, host="app") as device:
         device.vpd_device_identification()

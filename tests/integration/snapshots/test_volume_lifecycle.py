@@ -401,7 +401,7 @@ async def test_removal_waits_for_the_deletion_of_side_files_unless_their_disk_ha
     delete_now = SideFileDirectory.delete_now
     async with running(tmp_path) as array:
         await snapshot_and_overwrite(array)
-        monkeypatch.setattr("target.array.served_volume.SLOW_WRITE_SECONDS", 0.01)
+        monkeypatch.setattr("target.array.stall_check.SLOW_WRITE_SECONDS", 0.01)
         monkeypatch.setattr("target.snapshots.file_store.CHANGE_TIMEOUT_SECONDS", 0.05 if is_hung else 10.0)
         monkeypatch.setattr(SideFileDirectory, "delete_now", delete_late)
         try:

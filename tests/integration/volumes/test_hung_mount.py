@@ -37,7 +37,7 @@ async def test_reload_skips_a_hung_disk_unless_its_volume_must_grow(tmp_path: Pa
             await reload_array(array, make_config(tmp_path, MOUNTED + OTHER))
             await array.units[1].volume.write(0, NEW)
             with pytest.raises(StoreUnresponsive):
-                await array.volumes["v"].check_responds()
+                await array.volumes["v"].stalls.check_responds()
             larger = MOUNTED.replace(str(SIZE_BYTES), str(2 * SIZE_BYTES))
             with pytest.raises(UserError, match=r"volume v cannot grow: .*v\.img: its disk does not respond"):
                 await reload_array(array, make_config(tmp_path, larger + OTHER))
@@ -48,7 +48,7 @@ async def test_volume_is_offline_until_its_mount_responds(
 ) -> None:
     async with running(tmp_path, MOUNTED + OTHER):
         pass
-    monkeypatch.setattr("target.array.served_volume.OPEN_TIMEOUT_SECONDS", 0.5)
+    monkeypatch.setattr("target.array.store_opening.OPEN_TIMEOUT_SECONDS", 0.5)
     config = make_config(tmp_path, MOUNTED + OTHER)
     async with AsyncExitStack() as stack:
         with hung(mount):
@@ -111,7 +111,7 @@ async def test_command_waits_for_a_slow_write_but_not_for_a_hung_one(
     polls = itertools.count()
     async with running(tmp_path) as array:
         with monkeypatch.context() as patch:
-            patch.setattr("target.array.served_volume.SLOW_WRITE_SECONDS", 0.1 if math.isinf(stalled_polls) else 60.0)
+            patch.setattr("target.array.stall_check.SLOW_WRITE_SECONDS", 0.1 if math.isinf(stalled_polls) else 60.0)
             patch.setattr(FileVolume, "is_stalled", property(lambda store: next(polls) < stalled_polls))
             with pytest.raises(StoreUnresponsive) if math.isinf(stalled_polls) else nullcontext():
-                await array.volumes["v"].check_responds()
+                await array.volumes["v"].stalls.check_responds()

@@ -172,7 +172,7 @@ async def check_disk(context: Context, request: VolumeRequest) -> None:
     array = context.array
     try:
         if (volume := array.volumes.get(request.name)) is not None:  # an earlier removal may have hidden it
-            await volume.check_responds()
+            await volume.stalls.check_responds()
     except StoreUnresponsive:
         command = format_command(
             "pairvol volume move {} --site {}", request.name, array.config.site or array.config.serial
@@ -233,7 +233,7 @@ def find_imposed_removal(context: Context, name: str) -> Removal | None:
 
 async def _is_empty(context: Context, name: str) -> bool:
     served = context.array.volumes[name]
-    return await served.run_while_responding(lambda: scan_content(served.store)) is Content.EMPTY
+    return await served.stalls.run_while_responding(lambda: scan_content(served.store)) is Content.EMPTY
 
 
 async def _check_erasable(context: Context, volume: SiteVolume) -> None:
@@ -241,7 +241,7 @@ async def _check_erasable(context: Context, volume: SiteVolume) -> None:
     if (served := context.array.volumes.get(volume.name)) is None:  # its store may be unmounted, or swapped
         location = volume.path or volume.require().remote_url
         raise UserError(f"volume {volume.name} is offline, so {location} may not be its store", fix="omit --erase")
-    await served.check_responds()
+    await served.stalls.check_responds()
 
     if isinstance(served.store, RbdVolume):
         await _check_has_only_own_snapshots(served.store)

@@ -159,7 +159,7 @@ async def _renew_wwid(context: Context, request: VolumeSetRequest) -> VolumeResu
         served = context.array.volumes.require(name)
         if served.control is not None or context.array.config.is_shared_image(served.config):
             raise UserError(f"volume {name} shares its WWID with another array", fix="use --new-wwid on a local volume")
-        await served.check_responds()
+        await served.stalls.check_responds()
         # Also without a session, because a disconnected host may still have the disk mounted.
         loss = Loss(LossKind.HOST_DISK, name, f"any host of {name} at {context.site} loses it until it is reattached")
         await context.present(Plan((f"give volume {name} at {context.site} a new WWID",), (loss,)))
@@ -410,7 +410,7 @@ async def plan_overwriting(context: Context, request: VolumeRequest) -> Plan:
     records = context.array.snapshots.table.list_records(volume=request.name)
     if not any(each.is_usable and not each.kind.is_temporary for each in records):
         return Plan()
-    await volume.check_responds()
+    await volume.stalls.check_responds()
     file = volume.backend.regular_file
     data_bytes = volume.size_bytes if file is None else await measure_allocation(file)
     return Plan(space=await list_space_needs(context, {volume.name: data_bytes}))

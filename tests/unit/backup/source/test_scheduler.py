@@ -31,7 +31,7 @@ def make_array(source: Bench) -> MagicMock:
     """Return a stand-in for an array without a peer, which serves the volume of ``source``."""
     config = MagicMock(pending=None, encrypted=False, rbd=None, block_length=512, tuning=NO_TUNING)
     config.configure_mock(name="v", group="", physical_block_length=None, is_thin=True, quorum=False)
-    volume = MagicMock(config=config, pair=None, control=None, filter=source.volume, check_responds=AsyncMock())
+    volume = MagicMock(config=config, pair=None, control=None, filter=source.volume, stalls=AsyncMock())
     volume.configure_mock(name="v", shared_name="v", wwid="w", has_foreign_writes=False, content=None)
     volume.unit = MagicMock(volume=source.volume, is_restoring=False, offline=None)
     volume.backend.gateway = None
