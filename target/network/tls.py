@@ -5,7 +5,6 @@ identifies its server by a certificate that it trusts, or by the fingerprint in 
 """
 
 import ssl
-from pathlib import Path
 
 from storage_model.process.pem_files import anonymous_file
 from target.network.key_pair import KeyPair
@@ -36,8 +35,3 @@ def load_key_pair(context: ssl.SSLContext, own: KeyPair) -> None:
     """Make ``context`` present ``own``. Raises ssl.SSLError or OSError."""
     with anonymous_file(f"{own.certificate}\n{own.private_key}") as path:
         context.load_cert_chain(path, password="")
-
-
-def read_pem(file: str) -> str:
-    """Return the text of a PEM file in the state directory. Raises OSError."""
-    return Path(file).read_text(encoding="ascii", errors="ignore")

@@ -27,7 +27,7 @@ from target.backup.vault.source_access import SourceAccess
 from target.backup.vault.vault import Vault
 from target.configuration.volumes import SourcePoint
 from target.network.key_pair import KeyPair
-from target.network.tls import create_context, read_pem
+from target.network.tls import create_context
 from target.runtime.background_tasks import BackgroundTasks
 from target.runtime.pacer import PacedJob, Pacer
 
@@ -68,9 +68,9 @@ class VaultService:
         self.vault = Vault(self._site, self._files, settings.rules, time.time, new_id, list_pins, self._list_promoted)
         array.storage.vault = self
         self.scrubber = Scrubber(self.vault, time.time)
-        path = str(self._store.state_dir / SECRETS_DIRECTORY / CERTIFICATE_FILE)
+        path = self._store.state_dir / SECRETS_DIRECTORY / CERTIFICATE_FILE
         try:
-            tls = create_context(is_server=True, own=KeyPair.split(read_pem(path)))
+            tls = create_context(is_server=True, own=KeyPair.split(path.read_text("ascii", "ignore")))
         except OSError as error:
             raise UserError(f"{path}: {error.strerror}", fix="restore it from a backup") from None
         self._server = VaultServer(self.vault.handlers, tls)
