@@ -99,6 +99,9 @@ def _load_account(account: AccountConfig, is_test: bool) -> ChapAccount:
     if len(secret.value) < MIN_SECRET_BYTES:
         text = "CHAP user %s: the secret has under %d bytes, which only a test target accepts"
         access_log.warning(text, account.user, MIN_SECRET_BYTES)
+    if secret.value.isascii() and secret.value[-1:].isspace():  # as after "echo SECRET > FILE" in cmd.exe
+        text = "CHAP user %s: the secret ends with a space or an empty line; remove that, unless the host has it too"
+        access_log.warning(text, account.user)
     return ChapAccount(account.user, secret)
 
 

@@ -71,6 +71,15 @@ def test_secret_that_only_happens_to_decode_keeps_its_bytes(tmp_path, data):
     assert read_secret(SecretSource(write(tmp_path / "f", data))).value == data
 
 
+@pytest.mark.parametrize(("ending", "is_odd"), [(b"\r\n", False), (b" \r\n", True), (b"\n\n", True)])
+def test_white_space_stays_in_a_secret_with_a_warning(tmp_path, caplog, ending, is_odd):
+    path = write(tmp_path / "f", b"twelve chars" + ending)
+    rule = f'[[access]]\ninitiator = "*"\nchap_user = "u"\nchap_secret_file = "{path}"'
+    secrets = load_secrets(parse_config(f'[array]\n[[volumes]]\nname = "v"\nsize = "1M"\n{rule}', "f.toml"))
+    assert len(secrets.access_rules[0].chap.secret.value) == 12 + is_odd
+    assert ("ends with a space or an empty line" in caplog.text) == is_odd
+
+
 @from_windows
 def test_token_from_windows_is_read_from_standard_input(monkeypatch, encoding):
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(encode("pv1abc\n", encoding))))
