@@ -19,7 +19,6 @@ from target.migrations.state.drop_in_volumes import PREFIX, describe_volume
 from target.migrations.state.drop_ins import DropIn, delete_secrets, read_drop_ins
 
 _CATALOG_FILE = "secrets/catalog.json"
-_JOINS_FILE = "secrets/setup.json"
 _RULE_KEYS = (
     *("initiator", "volumes", "read_only", "near", "addresses"),
     *("chap_user", "chap_secret_file", "mutual_user", "mutual_secret_file"),
@@ -30,8 +29,7 @@ _ORDER = 3
 
 
 def create_catalog(state: StateConversion) -> None:
-    """Move the hosts and the pairs of the drop-ins to a new catalog, and convert the join tokens. Raises UserError."""
-    _convert_tokens(state)
+    """Move the hosts and the pairs of the drop-ins to a new catalog. Raises UserError."""
     if state.read(_CATALOG_FILE) is not None:  # a site of format 4 that has joined, but has never started
         return
 
@@ -48,15 +46,6 @@ def create_catalog(state: StateConversion) -> None:
         history = sorted(set(version.stamps.values()))
         catalog = {"volumes": version.volumes, "hosts": version.hosts}
         state.write(_CATALOG_FILE, encode({"catalog": catalog, "stamps": version.stamps, "history": history}).encode())
-
-
-def _convert_tokens(state: StateConversion) -> None:
-    """Void each token of ``site replace``, because it lacks the outage for which it is valid."""
-    if (data := state.read(_JOINS_FILE)) is not None:
-        joins = json.loads(data)
-        first = (each for each in joins.get("issued", ()) if not each.get("is_replacement"))
-        issued = [rename_keys(each, is_replacement=None) for each in first]
-        state.write(_JOINS_FILE, encode(joins | {"issued": issued}).encode())
 
 
 def _find_serials(state: StateConversion, drop_ins: dict[str, DropIn]) -> tuple[str, str]:

@@ -9,6 +9,7 @@ from typing import Any
 
 from target.migrations.state.conversion import JsonObject, StateConversion, rename_keys
 from target.migrations.state.first_catalog import create_catalog
+from target.migrations.state.join_tokens import convert_join_tokens
 
 _PAIR_STATES = ("SMPL", "COPY", "PAIR", "PSUS", "PSUE")
 _SIDES = ("NONE", "P_VOL", "S_VOL")
@@ -28,6 +29,7 @@ DROP TABLE file_stat;
 
 def convert(state: StateConversion) -> None:
     """Raise UserError if a drop-in cannot be converted."""
+    convert_join_tokens(state)
     create_catalog(state)
     if not state.has_table("array"):  # it has never started
         return

@@ -11,6 +11,7 @@ import tomli_w
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
+from storage_model.options.token import JoinToken
 from target.catalog.catalog import Account, Creation, Removal
 from target.catalog.retention import Retention
 from target.catalog.settings import Fence, Mode, VolumeSettings
@@ -23,6 +24,7 @@ from target.configuration.volumes import Pending
 from target.management.setup.site_directory import Joins
 from target.migrations.state.conversion import StateConversion
 from target.migrations.state.first_catalog import create_catalog
+from target.migrations.state.join_tokens import convert_join_tokens
 from target.migrations.state.site_record import replace_drop_ins
 from tests.upgrade.frozen import CHAP_HOST, CHAP_SECRET, FrozenVersion, run_tar
 
@@ -30,6 +32,8 @@ FORMAT_2 = "2026-12-26"
 FORMAT_4 = "2026-12-29"
 NODE = "iqn.2026-11.org.example:node"
 LATER = [2_000_000_000_000, "later"]
+FORMAT_2_TOKEN = "pv1aas7iqfjlvvt4vdc7dk3m2ph2arecgwximu72yznpubanoawgwkrinkyyde7s3ovafqqi7yaaaat3c6z"
+"""A join token that the site ``a`` has printed, with the release of format 2."""
 both_formats = pytest.mark.parametrize("release", [FORMAT_2, FORMAT_4])
 format_2 = pytest.mark.parametrize("release", [FORMAT_2])
 format_4 = pytest.mark.parametrize("release", [FORMAT_4])
@@ -79,6 +83,7 @@ class Site:
         with closing(sqlite3.connect(self.path / "metadata.sqlite")) as database:
             self.state = StateConversion(self.path, database, None)
             if self.release == FORMAT_2:
+                convert_join_tokens(self.state)
                 create_catalog(self.state)
             replace_drop_ins(self.state)
         self.record = SiteRecord.decode(self.state.read("secrets/site.json") or "{}")
@@ -169,15 +174,19 @@ def test_interrupted_rekey_and_move_of_the_link_keep_both_alternatives(berlin):
 
 
 @both_formats
-def test_pending_join_of_a_site_that_has_never_started_continues(paris):
+def test_pending_join_of_a_site_that_has_never_started_continues(paris, release):
     paris.release = FORMAT_2  # without a database, the format is unknown
     paris.delete("metadata.*", "config.d/[hlvw]*", "secrets/catalog.json", "secrets/link-peer.crt")
-    joins = {"listen": "127.0.0.1:11445", "pending_token": "pv1token", "files": {"aa": "/dev/vg0/aa"}}
+    token = JoinToken("a", Address("127.0.0.1", 3262), bytes(16), paris.serial, 1, False, bytes(12))
+    joins = {"listen": "127.0.0.1:11445", "pending_token": token.encode(), "files": {"aa": "/dev/vg0/aa"}}
+    if release == FORMAT_2:
+        joins |= {"pending_token": FORMAT_2_TOKEN, "issued": [], "joined_with": ""}
     (paris.path / "secrets/setup.json").write_text(json.dumps(joins))
 
     setup = paris.convert().record.setup
     assert (setup.link_address, setup.peer) == (Address("127.0.0.1", 11445), None)
-    assert paris.joins == Joins(pending_token="pv1token", files={"aa": "/dev/vg0/aa"})
+    pending = JoinToken.decode(paris.joins.pending_token)
+    assert (pending.issuer, pending.address.host, paris.joins.files) == ("a", "127.0.0.1", {"aa": "/dev/vg0/aa"})
     assert is_closed(paris.config)
 
 
