@@ -60,10 +60,10 @@ def read_unnumbered_vault(state_dir: Path) -> PlannedFiles | None:
 
 
 def convert_vault(state_dir: Path) -> None:
-    """Convert the vault, if any, in a state directory of format 4. It can be repeated. Blocks, and raises UserError.
+    """Convert the unnumbered vault, if any, in a state directory. It can be repeated. Blocks, and raises UserError.
 
     Afterwards, no drop-in has the key ``backup``, and no snapshot is a recovery point. The caller holds the lock of the
-    directory, has not opened its database, and has not converted anything else.
+    directory, and has not changed anything else in it.
     """
     with _explaining_errors(state_dir):
         volumes = list_vault_volumes(state_dir)
@@ -181,19 +181,22 @@ def _remove_volumes(state_dir: Path, volumes: Mapping[str, VaultVolume]) -> None
     with closing(sqlite3.connect(state_dir / METADATA_FILE)) as database:
         database.execute("PRAGMA synchronous = FULL")
         with database:
-            database.execute("DELETE FROM snapshot WHERE json_extract(record, '$.kind') = 'recovery point'")
-            for volume in volumes.values():
-                _forget_volume(database, volume)
+            forget_vault_volumes(database, state_dir)
 
     _unlink(each.drop_in for each in volumes.values())
 
 
-def _forget_volume(database: sqlite3.Connection, volume: VaultVolume) -> None:
-    database.execute("DELETE FROM closed_volume WHERE name = ?", (volume.name,))
-    for file, volume_id in database.execute("SELECT file, volume_id FROM volume_file").fetchall():
-        if Path(file).name == volume.file.name:
-            database.execute("DELETE FROM volume_stamp WHERE volume_id = ?", (volume_id,))
-            database.execute("DELETE FROM volume_file WHERE file = ?", (file,))
+def forget_vault_volumes(database: sqlite3.Connection, state_dir: Path) -> None:
+    """Delete the rows of the vault volumes of ``state_dir`` from its database, or from a copy. Raises OSError."""
+    volumes = list_vault_volumes(state_dir).values()
+    if volumes:
+        database.execute("DELETE FROM snapshot WHERE json_extract(record, '$.kind') = 'recovery point'")
+    for volume in volumes:
+        database.execute("DELETE FROM closed_volume WHERE name = ?", (volume.name,))
+        for file, volume_id in database.execute("SELECT file, volume_id FROM volume_file").fetchall():
+            if Path(file).name == volume.file.name:
+                database.execute("DELETE FROM volume_stamp WHERE volume_id = ?", (volume_id,))
+                database.execute("DELETE FROM volume_file WHERE file = ?", (file,))
 
 
 def _unlink(paths: Iterable[Path]) -> None:

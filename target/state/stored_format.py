@@ -13,6 +13,7 @@ from storage_model.errors import UserError, fix_for_file
 from target.migrations.state import journal
 from target.migrations.state.conversion import StateConversion, WrittenConfiguration
 from target.migrations.state.steps import STATE_CHAIN, identify_unnumbered
+from target.migrations.vault import convert_vault
 from target.state.metadata_database import RECREATE_HINT, describe_unusable
 from target.state.reserve import lending_reserve
 from target.volumes.two_pass_copy import has_log, leave_empty_log
@@ -102,6 +103,7 @@ def commit_conversion(state: StateConversion) -> None:
     """Durably apply a plan to its state directory, which the caller has locked. Raises UserError."""
     path = state.path / METADATA_FILE
     log.info("state directory %s: converting it to format %d", state.path, STATE_CHAIN.latest)
+    convert_vault(state.path)  # its data does not fit into the journal
     try:
         with lending_reserve(state.path):
             path.touch(mode=0o600)

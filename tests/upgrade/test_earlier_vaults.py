@@ -1,10 +1,12 @@
 """The vault of each release: its recovery points, policy and damage, and the conversion of the unnumbered one."""
 
+import asyncio
 import errno
 import os
 import shutil
 import sqlite3
 import subprocess
+import sys
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
@@ -19,6 +21,7 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from target.assembly.config_source import ConfigSource
 from target.backup.model import protocol
 from target.backup.model.protocol import (
     BeginRequest,
@@ -38,6 +41,7 @@ from target.backup.vault.settings import load_settings
 from target.backup.vault.vault import Vault
 from target.migrations.vault import convert_vault
 from target.state.site_files import SiteFiles
+from target.testing.harness.processes import ROOT
 from tests.support.backups import read_all
 from tests.support.managed_sites import ManagedSite
 from tests.upgrade.standalone_samples import POINTS, RETENTION, RETIRED, UNNUMBERED_VAULT, Sample
@@ -174,6 +178,35 @@ async def test_array_restores_both_points_of_an_unconverted_vault(unnumbered: Pa
             assert await read_all(site, *(f"{prefix}-{name}" for name in expected)) == list(expected.values())
     finally:
         await site.stop()
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_check_changes_nothing_and_a_start_converts_the_vault(unnumbered: Path, is_interrupted: bool) -> None:
+    if is_interrupted:
+        with patch.object(sqlite3, "connect", refusing_to_write(unnumbered)), pytest.raises(UserError, match="full"):
+            convert_vault(unnumbered)
+    before = hash_files(unnumbered)
+    command = sys.executable, "-m", "target", "config", "check", f"--state-dir={unnumbered}"
+    subprocess.run(command, check=True, cwd=ROOT)
+    assert hash_files(unnumbered) == before
+
+    config = ConfigSource(state_dir=str(unnumbered)).prepare()
+    assert [each.name for each in config.volumes] == [RETIRED]
+    assert not (unnumbered / "config.d").exists()
+    with CopiedVault(unnumbered / "vault") as vault:
+        assert asyncio.run(restore_all(vault)) == SHOP
+
+
+def refusing_to_write(state: Path) -> Callable[[Path], sqlite3.Connection]:
+    """Return a substitute for ``sqlite3.connect`` that opens only copies of the database of ``state``."""
+    connect = sqlite3.connect
+
+    def connect_to_copy(path: Path) -> sqlite3.Connection:
+        if path.parent == state:
+            raise sqlite3.OperationalError("database or disk is full")
+        return connect(path)
+
+    return connect_to_copy
 
 
 def test_conversion_leaves_only_the_promoted_volume_to_the_array(unnumbered: Path) -> None:

@@ -22,16 +22,16 @@ _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE--
 
 def replace_drop_ins(state: StateConversion) -> None:
     """Raise UserError for a drop-in with settings that only the hand-written configuration can now have."""
+    drop_ins = read_drop_ins(state)
     # The conversion of the vault removes the volumes that store its recovery points.
-    drop_ins = {name: each for name, each in read_drop_ins(state).items() if not _is_vault_volume(each)}
-    remaining = dict(drop_ins)
+    remaining = {name: each for name, each in drop_ins.items() if not _is_vault_volume(each)}
 
     record = _convert_site(remaining.pop("site"), remaining.pop("link", None)) if "site" in remaining else {}
     catalog = convert_catalog(state, remaining.pop("witness", None))
     record |= _convert_rules([remaining.pop(name) for name in ("admin", "hosts", "no-hosts") if name in remaining])
     if catalog.get("hosts"):
         record["has_had_hosts"] = True
-    if volumes := [remaining.pop(name) for name in drop_ins if name.startswith(PREFIX)]:
+    if volumes := [remaining.pop(name) for name in list(remaining) if name.startswith(PREFIX)]:
         record["volumes"] = _convert_volumes(volumes)
 
     for name, drop_in in remaining.items():

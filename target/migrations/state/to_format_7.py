@@ -7,6 +7,7 @@ from storage_model.protocol.pair_cdb import is_host_name
 from target.migrations.state.conversion import JsonObject, StateConversion, encode, rename_keys
 from target.migrations.state.identity import replace_identity
 from target.migrations.state.site_record import replace_drop_ins
+from target.migrations.vault import forget_vault_volumes
 
 _NEVER = 1
 _SMPL = 0
@@ -23,6 +24,7 @@ def convert(state: StateConversion) -> None:
     if not state.has_table("array"):  # it has never started
         return
 
+    forget_vault_volumes(state.database, state.path)  # convert_vault takes them out before this plan is applied
     _convert_pairs(state)
     _convert_lun_mappings(state)
     replace_identity(state)
