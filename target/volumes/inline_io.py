@@ -27,8 +27,8 @@ from target.volumes.unflushed_writes import MAX_EXACT_RANGES, Range, UnflushedWr
 MAX_INLINE_BYTES: Final = 256 << 10
 """The largest read or write that runs on the event loop.
 
-At 256 KiB, inline I/O costs 25 to 50 % less CPU time per command than a thread, and halves the latency of a single
-command. At 1 MiB, threads cost no more, and the copy would noticeably delay other work on the loop.
+At 256 KiB, inline I/O needs less CPU time per command than a thread, and has a lower latency. At 1 MiB, threads cost no
+more, and the copy would noticeably delay other work on the loop.
 """
 _MAX_ZERO_COPY_BYTES: Final = 1 << 20
 """The largest zero-copy read from the page cache. The loop has to copy any part that the socket does not accept."""

@@ -1,4 +1,4 @@
-"""Regression tests for badly timed faults that once caused a split brain or an outage of an active/active pair."""
+"""Badly timed faults that could cause a split brain or an outage of an active/active pair."""
 
 import asyncio
 from dataclasses import replace

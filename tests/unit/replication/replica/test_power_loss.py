@@ -110,7 +110,7 @@ async def test_data_read_after_swap_survives_power_loss_at_source(pair: Pair) ->
 async def test_flush_fails_while_acknowledged_data_is_only_at_unreachable_peer(
     pair: Pair,
 ) -> None:
-    """The data is in the peer's page cache, or already lost (simulator seed 500000309)."""
+    """The data is in the peer's page cache, or already lost."""
     resume = await swap_that_still_fetches(pair)
     await pair.b.volume.flush()
     await pair.disconnect()
