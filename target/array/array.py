@@ -89,6 +89,8 @@ class Array:
         self.command_log = CommandLog(self.sites)
         self.events = _create_event_bus(config)
 
+        self._attachment_store = AttachmentStore(storage.metadata) if storage.is_durable else None
+
         # The device server and the portal are built before the objects that their lambdas use.
         visible_units: dict[int, LogicalUnit] = {}
         self.server: DeviceServer = DeviceServer(
@@ -99,6 +101,7 @@ class Array:
             build_report=self.report,
             audit_pair_control=lambda *command: self.command_log.begin_pair_control(self.portal, *command),
             list_allowed_hosts=lambda lun, known: self.portal.access.list_hosts(lun, known),
+            saved_attachments=self._attachment_store,
             clock=time.monotonic,
         )
 
@@ -113,11 +116,6 @@ class Array:
             self.remote.create_peer(config.remote_copy, secrets.link)
             if witness is not None:
                 self.remote.set_witness(witness, config.witness)
-
-        attachments = self.server.attachments
-        self._attachment_store = AttachmentStore(storage.metadata, attachments) if storage.is_durable else None
-        if self._attachment_store is not None:
-            self.server.flush_attachments = self._attachment_store.flush
 
         access = AccessControl(random_bytes=os.urandom)
         access.rules = secrets.access_rules
@@ -134,7 +132,7 @@ class Array:
             on_bound_late=self.announce_portals,
         )
         self.portal.peer_portals = self.server.peer_portals
-        self.server.transports.append(self.portal)
+        self.server.transports.add(self.portal)
 
         self.report_turns = ReportTurns()
         self._health: HealthSource = create_health(self)
@@ -200,7 +198,7 @@ class Array:
     @property
     def urls(self) -> list[str]:
         """The URL of each volume's LUN at each portal or, without volumes, that of the target at each portal."""
-        luns = sorted(self.server.logical_units.keys() - self.server.private_luns.keys())
+        luns = sorted(self.server.logical_units.keys() - self.server.nexuses.private_luns.keys())
         targets = [f"iscsi://{address}/{self.config.iqn}" for address in self.portal.addresses]
         return [f"{target}/{lun}" for target in targets for lun in luns] or targets
 
@@ -210,7 +208,7 @@ class Array:
 
     def _list_users(self, unit: LogicalUnit) -> list[ITNexus]:
         nexuses = self.server.attachments.list_users(unit)
-        return [nexus for nexus in nexuses if unit.lun in self.server.visible_units(nexus)]
+        return [nexus for nexus in nexuses if unit.lun in self.server.nexuses.visible_units(nexus)]
 
     def health(self) -> Health:
         """Return the health of this array and its peer. Waits for neither a disk nor the peer."""

@@ -82,7 +82,7 @@ class RemoteSites:
     @property
     def conflicts(self) -> tuple[Conflict, ...]:
         """The rules that ``catalog`` breaks at this site. They are checked after each change or merge."""
-        inputs = self.catalog, self._volumes.groups, set(self._server.private_luns)
+        inputs = self.catalog, self._volumes.groups, set(self._server.nexuses.private_luns)
         if self._conflicts is None or self._conflicts[0] != inputs:
             self._conflicts = inputs, find_conflicts(self.catalog, self.inventory)
         return self._conflicts[1]

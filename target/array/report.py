@@ -45,12 +45,12 @@ def build_array_report(
     ``get_health`` returns the health of the given LUNs, or of the whole array for None.
     ``luns``, if given, restricts the LUs and the health. It may include volumes that are hidden from hosts.
     """
-    visible = server.visible_units(nexus)
+    visible = server.nexuses.visible_units(nexus)
     if luns is not None:
         visible = {lun: visible[lun] for lun in luns if lun in visible}
 
-    sees_all_luns = not server.has_lun_list(nexus)
-    is_host = not server.permits(nexus, Privilege.MONITOR)
+    sees_all_luns = not server.nexuses.has_lun_list(nexus)
+    is_host = not server.nexuses.permits(nexus, Privilege.MONITOR)
     sees_all_sessions = sees_all_luns and not is_host
 
     health = get_health(luns if sees_all_sessions else visible.keys())

@@ -242,7 +242,7 @@ class SnapshotExports:
             self._served.pop(source).end()
             del self._units[source.export.lun]
             self._server.on_inventory_changed(source.export.lun)
-            del self._server.private_luns[source.export.lun]
+            del self._server.nexuses.private_luns[source.export.lun]
             log.info("LUN %d: no longer exported to %s", source.export.lun, source.export.host)
         for source, record in wanted.items():
             if source not in self._served:
@@ -266,7 +266,7 @@ class SnapshotExports:
         volume = ExportedVolume(record, origin.filter.block_length, snapshots, snapshots.overlays.get(record.number))
 
         self._served[source] = volume
-        self._server.private_luns[export.lun] = export.host
+        self._server.nexuses.private_luns[export.lun] = export.host
         unit = self._units[export.lun] = LogicalUnit(
             export.lun,
             origin.backend.decrypt(volume, can_replace_key=False),  # the key is that of its volume

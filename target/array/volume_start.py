@@ -74,7 +74,7 @@ async def _check_state_is_current(
         await volume.records.start_incarnation()
     else:
         log.warning("volume %s: %s; it gets a new WWID, and its hosts must be reattached", volume.name, problem)
-        context.server.presume_attached(volume.unit)  # the later logins are forgotten
+        context.server.stale_hosts.presume_attached(volume.unit)  # the later logins are forgotten
         await volume.set_wwid(generate_volume_id())
 
 

@@ -511,7 +511,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         server = self._context.server
         unit = None if volume.pending else self.units.get(volume.lun)
         self.exports.update()
-        if self._visible_units.get(volume.lun) is not unit and volume.lun not in server.private_luns:
+        if self._visible_units.get(volume.lun) is not unit and volume.lun not in server.nexuses.private_luns:
             self._visible_units.pop(volume.lun, None)
             if unit is not None:
                 self._visible_units[volume.lun] = unit
@@ -548,7 +548,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         if not await volume.try_drain():
             with suppress(TimeoutError):  # a command hangs on the disk, and the store waits for it before it closes
                 async with asyncio.timeout(CLOSE_TIMEOUT_SECONDS):
-                    await server.abort_all(volume.unit)
+                    await server.task_management.abort_all(volume.unit)
 
         await self._context.storage.sanitize.detach(volume.unit)
         await self._close(volume)

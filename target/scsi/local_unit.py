@@ -36,22 +36,22 @@ class LocalUnit:
         return self._server.attachments.list_hosts(self._lu.lun)
 
     def has_write_access(self, nexus: ITNexus) -> bool:
-        return self._server.has_write_access(nexus, self._lu)
+        return self._server.nexuses.has_write_access(nexus, self._lu)
 
     async def ping(self, nexus: ITNexus) -> bool:
-        return await self._server.ping_nexus(nexus)
+        return await self._server.transports.ping_nexus(nexus)
 
     def list_attachments(self) -> dict[str, str]:
         return self._server.attachments.list_for_peer(self._lu)
 
     def set_peer_attachments(self, wwids: Mapping[str, str]) -> None:
-        self._server.set_peer_attachments(self._lu, wwids)
+        self._server.stale_hosts.set_peer_attachments(self._lu, wwids)
 
     def presume_attached(self) -> None:
-        self._server.presume_attached(self._lu)
+        self._server.stale_hosts.presume_attached(self._lu)
 
     def set_wwid(self, wwid: str, *, is_regained: bool) -> None:
-        self._server.set_identity(self._lu, UnitIdentity(wwid), is_regained=is_regained)
+        self._server.stale_hosts.set_identity(self._lu, UnitIdentity(wwid), is_regained=is_regained)
 
     def on_access_changed(self) -> None:
         announce_changes(self._server, self._lu)

@@ -149,8 +149,8 @@ class PeerCommands:
 
     async def reset(self, condition: AscAscq) -> None:
         """Reset the LU at this array, and also abort commands that still wait for Data-Out in a transport."""
-        self._server.abort_in_transports(self._lu.unit_attentions.nexuses, self._lu.lun)
-        await self._server.reset(self._lu, condition)
+        self._server.transports.abort_queued(self._lu.unit_attentions.nexuses, self._lu.lun)
+        await self._server.task_management.reset(self._lu, condition)
 
 
 async def _write_locked(
@@ -216,10 +216,10 @@ class ActiveNexuses:
         return nexus in self._lu.unit_attentions.nexuses or bool(self._lu.tasks.find_by_nexus(nexus))
 
     def is_draining(self, nexus: ITNexus) -> bool:
-        return self.is_active(nexus) and not self._server.is_logged_in(nexus)
+        return self.is_active(nexus) and not self._server.nexuses.is_logged_in(nexus)
 
     def bypasses_shim(self, nexus: ITNexus) -> bool:
-        return self._server.bypasses_shim(nexus)
+        return self._server.nexuses.bypasses_shim(nexus)
 
     def reserve_for(self, nexus: ITNexus) -> None:
         """Try to give ``nexus`` the SCSI-2 reservation, because it has inherited the ownership of a quorum volume.
@@ -237,4 +237,4 @@ class ActiveNexuses:
         self._lu.reservation.quorum_owner = initiator_name
 
     def ping(self, nexus: ITNexus) -> None:
-        self._server.probe_nexus(nexus)
+        self._server.transports.probe_nexus(nexus)

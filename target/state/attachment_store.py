@@ -16,16 +16,16 @@ FLUSH_TIMEOUT_SECONDS = 1.0
 class AttachmentStore:
     """A write-behind store for ``Attachments``. The changes during one transaction are batched into the next."""
 
-    def __init__(self, store: MetadataStore, attachments: Attachments) -> None:
+    def __init__(self, store: MetadataStore) -> None:
         self._store = store
-        self._attachments = attachments
+        self.attachments = Attachments()
         self._changed: set[tuple[int, str]] = set()
         self._saved = asyncio.Event()
         """Set when the transaction for the present ``_changed`` has ended."""
         self._save_task: asyncio.Task[None] | None = None
         self._has_failed = False
-        attachments.restore(store.load_attachments())
-        attachments.on_change = self._on_changed
+        self.attachments.restore(store.load_attachments())
+        self.attachments.on_change = self._on_changed
 
     def _on_changed(self, lun: int, host: str) -> None:
         self._changed.add((lun, host))
@@ -42,7 +42,7 @@ class AttachmentStore:
             self._saved = asyncio.Event()
 
             try:
-                await self._store.save_attachments({key: self._attachments.get(*key) for key in sorted(changed)})
+                await self._store.save_attachments({key: self.attachments.get(*key) for key in sorted(changed)})
                 self._has_failed = False
             except VolumeError as error:
                 if not self._has_failed:  # log once, not at every login

@@ -5,7 +5,7 @@ from asyncio import Future
 from storage_model.nexus import ITNexus
 from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
 from storage_model.standards.scsi_sense import AscAscq
-from target.scsi.device_server import DeviceServer
+from target.scsi.task_management import TaskManagement
 from target.scsi.unit.logical_unit import LogicalUnit
 from tests.model_check.array_machine import PAIRS, ArmingView, ArrayMachine, DiskImage, Output, View
 from tests.model_check.scope import Scope
@@ -24,11 +24,11 @@ class ArmingArray(ArrayMachine):
     def __init__(self, site: int, image: DiskImage, hosts: tuple[int, ...], scope: Scope) -> None:
         self._sleeping: list[Future[None]] = []
         super().__init__(site, image, hosts, scope.fence, scope.grouped, recovers=True)
-        self.server.reset = self._reset_and_report  # type: ignore[method-assign]  # the base class builds it
+        self.server.task_management.reset = self._reset_and_report  # type: ignore[method-assign]  # the base class builds it
         self.members[PAIRS[0]].control.quorum_owner.arming.silence_ticks = DEFENCE_TICKS
 
     async def _reset_and_report(self, lu: LogicalUnit, condition: AscAscq, sender: ITNexus | None = None) -> None:
-        await DeviceServer.reset(self.server, lu, condition, sender)
+        await TaskManagement.reset(self.server.task_management, lu, condition, sender)
         self.outputs.append(Output(OBSERVER, "reset", b""))
 
     async def pass_time(self, seconds: float) -> None:
@@ -53,7 +53,7 @@ class ArmingArray(ArrayMachine):
         owner = replica.owner.current
         arming = ArmingView(
             latest=replica.saving.pending_epoch or replica.record.prepared or replica.record.committed,
-            is_owner_logged_out=owner is not None and not self.server.is_logged_in(owner),
+            is_owner_logged_out=owner is not None and not self.server.nexuses.is_logged_in(owner),
         )
         is_idle = len(self.loop.tasks) == len(self._sleeping) and not self.loop.ready
         return super().view()._replace(idle=is_idle, arming=arming)

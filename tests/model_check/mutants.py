@@ -155,7 +155,7 @@ def _withdrawn_claims_count() -> Patches:
 
 def _old_login_is_not_awaited() -> Patches:
     return [
-        (ActiveNexuses, "is_active", lambda self, nexus: self._server.is_logged_in(nexus)),
+        (ActiveNexuses, "is_active", lambda self, nexus: self._server.nexuses.is_logged_in(nexus)),
         (ActiveNexuses, "reserve_for", lambda self, nexus: None),  # the reservation would also block the new login
     ]
 

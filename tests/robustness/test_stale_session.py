@@ -22,7 +22,7 @@ def only_session(array: GatedArray) -> bool:
 
 async def test_new_login_of_a_host_ends_its_unresponsive_session() -> None:
     async with gated_array(Limits(probe_idle_time=0, probe_timeout=0.3)) as array:
-        array.server.transports.append(array.portal)
+        array.server.transports.add(array.portal)
         dead = await array.session(1)
         assert await reserve(dead) == 0
         back = await array.session(2)

@@ -299,7 +299,7 @@ class SimulatedArray:
 
         async def admit(array: Array) -> None:
             if (unit := array.units.get(lun)) is not None:
-                array.server.reattach(unit, host)
+                array.server.stale_hosts.reattach(unit, host)
 
         self.run_in_array(admit)
 

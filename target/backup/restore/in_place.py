@@ -166,7 +166,7 @@ async def _presume_attached_if_rolled_back(
     if get_backups(context).is_rolled_back(scope, points):
         for name in names:
             if (unit := array.units.get(array.volumes.groups.members[name].lun)) is not None:
-                array.server.presume_attached(unit)
+                array.server.stale_hosts.presume_attached(unit)
 
 
 async def abort_in_place(context: Context, request: BackupRestoreRequest) -> BackupRestoreResult:

@@ -257,7 +257,7 @@ class BackupJob(ScheduledJob[BackupSchedule]):
             # records of later logins, so assume that every allowed host uses the volumes.
             if has_sent_last and not provenance.continues:
                 for volume in find_served(self._array, self.name):
-                    self._array.server.presume_attached(volume.unit)
+                    self._array.server.stale_hosts.presume_attached(volume.unit)
 
         # Find the time of the newest point that counts for the schedule.
         intact = [each for each in points if each.satisfies_schedule]

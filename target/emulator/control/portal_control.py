@@ -14,6 +14,7 @@ from target.emulator.control.lookup import check_port, find_unit, select_units
 from target.emulator.faults.fault import matches_host
 from target.emulator.faults.syntax import parse_portal, parse_unit_attention
 from target.iscsi.transport import PortalConnection
+from target.scsi.unit.alua_transition import set_access_states
 
 _ALUA_STATES = {str(state): state for state in (*SETTABLE_STATES, AccessState.TRANSITIONING)}
 
@@ -44,7 +45,7 @@ class PortalControl:
             if find_unit(self._array, lun).coordinator is not None:  # the other array would report different states
                 raise UserError(f"LUN {lun} is shared with another array", fix="set the port's state for all LUNs")
             self._array.server.port_groups.separate(lun)
-        self._array.server.set_access_states({port: _ALUA_STATES[state]}, lun=lun)
+        set_access_states(self._array.server, {port: _ALUA_STATES[state]}, lun=lun)
 
     def redirect(self, port: int, address: str) -> None:
         """Redirect the logins at a port to ``host:port``, and ask its sessions to log out. "" ends the redirection."""

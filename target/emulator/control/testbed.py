@@ -239,7 +239,7 @@ class Testbed:
         await wait_closed(connections)
         # An LU with a coordinator shares its state with a peer or with other Ceph gateways, and is skipped.
         for unit in [unit for unit in self.array.units.values() if unit.coordinator is None]:
-            await self.array.server.reset(unit, AscAscq.POWER_ON_OCCURRED)
+            await self.array.server.task_management.reset(unit, AscAscq.POWER_ON_OCCURRED)
 
             # Persistent reservations survive only with APTPL, and their generation restarts in any case.
             kept = unit.reservation.persistent

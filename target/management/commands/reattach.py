@@ -95,4 +95,4 @@ async def _reattach(context: Context, request: _Order) -> None:
     for disk in request.disks:
         unit = server.logical_units.get(disk.lun)
         if unit is not None and unit.identity.linux_wwid == disk.wwid:
-            server.reattach(unit, request.host)
+            server.stale_hosts.reattach(unit, request.host)

@@ -298,7 +298,7 @@ def _find_hosts(context: Context, volumes: Sequence[str]) -> _Hosts:
     units = [array.units[members[volume].lun] for volume in volumes]  # that of an offline volume is a placeholder
     luns = {unit.lun for unit in units}
     nexuses = [each.nexus for each in array.portal.logged_in if each.nexus and each.origin != context.origin]
-    hosts = {each.initiator_name for each in nexuses if not luns.isdisjoint(array.server.visible_units(each))}
+    hosts = {each.initiator_name for each in nexuses if not luns.isdisjoint(array.server.nexuses.visible_units(each))}
     hosts.update(host for lun in luns for host in array.list_initiators(lun))
     hosts = {host for host in hosts if not is_shim_name(host)}  # a shim caches no data
     lost = {each.initiator_name for unit in units for each in array.server.attachments.list_lost_users(unit)}

@@ -131,7 +131,7 @@ def describe_volume(context: Context, volume: SiteVolume) -> VolumeSurvey:
     reserved_by = volume.list_reserving_hosts()
     nexuses = [each.nexus for each in array.portal.logged_in if each.nexus is not None]
     logged_in = {each.initiator_name for each in nexuses}
-    admitted = {each.initiator_name for each in nexuses if unit.lun in array.server.visible_units(each)}
+    admitted = {each.initiator_name for each in nexuses if unit.lun in array.server.nexuses.visible_units(each)}
 
     return VolumeSurvey(
         untuned_settings=replace(settings, tuning=NO_TUNING),

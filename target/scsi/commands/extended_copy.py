@@ -153,7 +153,7 @@ def _resolve_cscd(
 
 
 def _find_unit(context: CommandContext, cscd: Cscd) -> LogicalUnit | None:
-    units = context.server.visible_units(context.task.nexus).values()
+    units = context.server.nexuses.visible_units(context.task.nexus).values()
     found = [unit for unit in units if cscd.designator in unit.identity.unit_designators()]
 
     # Disks from two tgt servers can share their short NAA designator. A guess could overwrite the wrong disk.
@@ -185,7 +185,7 @@ async def _send(
     is_write = data_out is not None
     length = 0 if is_write else CHUNK_BYTES
 
-    units = context.server.visible_units(nexus)
+    units = context.server.nexuses.visible_units(nexus)
     if units.get(unit.lun) is not unit or units.get(context.lu.lun) is not context.lu:
         # An LU was removed or hidden during the copy. Its LUN may now belong to a different LU.
         error = SegmentError(segment_copy.number, is_write)

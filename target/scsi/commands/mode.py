@@ -48,7 +48,7 @@ async def mode_sense(context: CommandContext) -> TaskOutcome:
 
     # The header has MODE DATA LENGTH (without its own bytes), the medium type, the device-specific parameter, LONGLBA
     # in the long form, and the descriptor's length.
-    protected = lu.is_write_protected or context.server.is_read_only(context.task.nexus)
+    protected = lu.is_write_protected or context.server.nexuses.is_read_only(context.task.nexus)
     device_specific = lu.features.device_specific | (WRITE_PROTECT if protected else 0)
     if is_6_byte:
         header = bytes((min(len(body) + 3, 0xFF), 0, device_specific, len(descriptor)))

@@ -57,7 +57,7 @@ async def pair_control_in(context: CommandContext) -> TaskOutcome:
     action, allocation_length = decode_pair_control_in(context.cdb)
     if action is PairIn.REPORT_ARRAY:
         nexus = context.task.nexus
-        report = replace(context.server.build_report(nexus), is_read_only=context.server.is_read_only(nexus))
+        report = replace(context.server.build_report(nexus), is_read_only=context.server.nexuses.is_read_only(nexus))
         return context.data_in(report.encode(), allocation_length)
     if action is PairIn.REPORT_PAIR_NAMES:
         return context.data_in(encode_pair_names(_list_pair_names(context)), allocation_length)
@@ -80,7 +80,7 @@ def read_pair_names(lu: LogicalUnit) -> tuple[str, str] | None:
 
 
 def _list_pair_names(context: CommandContext) -> list[PairName]:
-    units = context.server.visible_units(context.task.nexus)
+    units = context.server.nexuses.visible_units(context.task.nexus)
     return [(lun, *names) for lun, unit in units.items() if (names := read_pair_names(unit))]
 
 
@@ -210,9 +210,9 @@ def _authorize(context: CommandContext, command: PairControlOut) -> PairControlO
     """
     server = context.server
     nexus = context.task.nexus
-    if server.permits(nexus, Privilege.CONTROL_PAIRS) or _is_shim_arbitration(context, command):
+    if server.nexuses.permits(nexus, Privilege.CONTROL_PAIRS) or _is_shim_arbitration(context, command):
         return command
-    if server.is_read_only(nexus):
+    if server.nexuses.is_read_only(nexus):
         raise CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
     if command.service_action is PairOut.SPLIT and not command.options:
         return _authorize_split_by_owner(context, command)
@@ -226,7 +226,7 @@ def _authorize_split_by_owner(context: CommandContext, command: PairControlOut) 
     """
     pair = context.lu.pair
     nexus = context.task.nexus
-    if pair is None or pair.replicates_reserve or context.server.bypasses_shim(nexus):
+    if pair is None or pair.replicates_reserve or context.server.nexuses.bypasses_shim(nexus):
         raise _map_refusal(Refusal.NOT_ADMIN)
     if not pair.is_acting_owner(nexus):
         raise _map_refusal(Refusal.NOT_ADMIN)
@@ -251,15 +251,15 @@ def _is_shim_arbitration(context: CommandContext, command: PairControlOut) -> bo
         return False
 
     host = decode_claim(context.parameter_list(command.parameter_list_length))
-    if not server.is_shim_of(nexus, host):
+    if not server.transports.is_shim_of(nexus, host):
         return False
     if command.service_action is PairOut.WITHDRAW:
         return True  # a shim also withdraws if it cannot read the kind of the volume, or if its host has disconnected
 
     is_quorum = lu.pair is not None and lu.pair.is_quorum
     # Only the claim of a logged-in host reserves the LU, and so fails if that host is fenced.
-    is_logged_in = host in lu.unit_attentions.nexuses and not server.bypasses_shim(host)
-    return is_quorum and is_logged_in and not server.is_read_only(host)
+    is_logged_in = host in lu.unit_attentions.nexuses and not server.nexuses.bypasses_shim(host)
+    return is_quorum and is_logged_in and not server.nexuses.is_read_only(host)
 
 
 def _check_group_visible(context: CommandContext, pair: PairCoordinator) -> None:
@@ -269,7 +269,7 @@ def _check_group_visible(context: CommandContext, pair: PairCoordinator) -> None
     meant to affect the whole group.
     """
     group = pair.group_name
-    for unit in context.server.hidden_units(context.task.nexus):
+    for unit in context.server.nexuses.hidden_units(context.task.nexus):
         if unit.pair is not None and unit.pair.group_name == group:
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS)
 

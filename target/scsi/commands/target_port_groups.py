@@ -12,6 +12,7 @@ from storage_model.standards.scsi_target_port_groups import (
     encode_target_port_groups,
 )
 from target.scsi.unit.alua_report import report_groups
+from target.scsi.unit.alua_transition import set_access_states
 from target.scsi.unit.command_context import CommandContext, invalid_field, invalid_parameter
 from target.scsi.unit.logical_unit import GatewayCoordinator
 from target.scsi.unit.task import TaskOutcome
@@ -50,7 +51,7 @@ async def set_target_port_groups(context: CommandContext) -> TaskOutcome:
         states[group] = AccessState(state)
 
     if gateway is None:
-        context.server.set_access_states(states, by=context.task.nexus, lun=context.lu.lun)
+        set_access_states(context.server, states, by=context.task.nexus, lun=context.lu.lun)
     else:
         await _switch_gateway(context, gateway, states)
     return TaskOutcome(transfer_length_bytes=length)
@@ -61,7 +62,7 @@ async def _switch_gateway(context: CommandContext, gateway: GatewayCoordinator, 
 
     Raises ``CheckCondition`` if the sender is read-only, or if ``states`` does not name exactly one such group.
     """
-    if context.server.is_read_only(context.task.nexus):
+    if context.server.nexuses.is_read_only(context.task.nexus):
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS)
     active = [group for group, state in states.items() if state is AccessState.ACTIVE_OPTIMIZED]
     if len(active) != 1:

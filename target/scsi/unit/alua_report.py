@@ -16,7 +16,7 @@ def report_groups(server: CommandServer, lu: LogicalUnit, nexus: ITNexus) -> lis
     """Return the target port groups that the LU reports to ``nexus``, including those of the peer or other gateways."""
     local = server.port_groups.for_lun(lu.lun)
     if lu.pair is not None:
-        states = lu.pair.access_states(server.is_local_host(nexus))
+        states = lu.pair.access_states(server.nexuses.is_local_host(nexus))
         return merge_pair_groups(local, server.peer_port_groups, *states)
     if lu.gateway is not None:
         return merge_gateway_groups(local, lu.gateway.group_states())

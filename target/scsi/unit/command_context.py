@@ -1,6 +1,6 @@
 """The argument of every command handler, and helpers that build ILLEGAL REQUEST errors."""
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
 from storage_model.errors import CheckCondition
@@ -9,38 +9,18 @@ from storage_model.protocol.pair_cdb import PairControlOut
 from storage_model.site_names import SiteNames
 from storage_model.standards.scsi_pages import Designator
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
-from storage_model.standards.scsi_target_port_groups import AccessState
 from storage_model.volume import Buffer
 from target.api.array_report import ArrayReport
 from target.scsi.unit.alua import TargetPortGroups
 from target.scsi.unit.attachments import Attachments
 from target.scsi.unit.command_row import CommandRow
 from target.scsi.unit.logical_unit import LogicalUnit
-from target.scsi.unit.lun_mask import Privilege
+from target.scsi.unit.nexus_table import NexusTable
 from target.scsi.unit.task import ScsiTask, TaskOutcome
+from target.scsi.unit.transports import Transports
 
 PairControlAudit = Callable[[ITNexus, LogicalUnit, PairControlOut], Callable[[BaseException | str | None], None]]
 """Called at the start of a PAIR CONTROL OUT. The returned function is called at its end, with its error or None."""
-
-
-class ScsiTransport(Protocol):
-    """A transport that delivers commands to the device server and may queue them until their Data-Out arrives."""
-
-    def abort_queued(self, nexuses: Collection[ITNexus], lun: int) -> None:
-        """Drop the queued commands from ``nexuses`` for ``lun`` that have not been delivered yet."""
-        ...
-
-    def probe_nexus(self, nexus: ITNexus) -> None:
-        """Ping the initiator if the nexus has a session on this transport, and end the session on timeout."""
-        ...
-
-    async def ping_nexus(self, nexus: ITNexus) -> bool:
-        """Return True if the nexus has a session on this transport, and its initiator replies to a ping."""
-        ...
-
-    def is_shim_of(self, shim: ITNexus, host: ITNexus) -> bool:
-        """Return True if ``shim`` has a session on this transport, and may arbitrate for ``host``."""
-        ...
 
 
 class FaultSetter(Protocol):
@@ -57,41 +37,15 @@ class CommandServer(Protocol):
     clock: Callable[[], float]
     """Returns monotonic seconds."""
 
-    def visible_units(self, nexus: ITNexus) -> Mapping[int, LogicalUnit]:
-        """Return the logical units that the LUN mask of the nexus allows, by LUN."""
-        ...
+    @property
+    def nexuses(self) -> NexusTable: ...
 
-    def hidden_units(self, nexus: ITNexus) -> Iterable[LogicalUnit]:
-        """Return the logical units that the LUN mask hides from the nexus."""
-        ...
+    @property
+    def transports(self) -> Transports: ...
 
     @property
     def command_rows(self) -> Sequence[CommandRow]:
         """The command table, ordered by operation code and service action."""
-        ...
-
-    def is_read_only(self, nexus: ITNexus) -> bool:
-        """Return True if every logical unit is write-protected for this nexus."""
-        ...
-
-    def permits(self, nexus: ITNexus, privilege: Privilege) -> bool:
-        """Return True if the access rules allow the nexus the operator commands of class ``privilege``."""
-        ...
-
-    def is_shim_of(self, shim: ITNexus, host: ITNexus) -> bool:
-        """Return True if ``shim`` is the session of a shim that may arbitrate for ``host``."""
-        ...
-
-    def bypasses_shim(self, nexus: ITNexus) -> bool:
-        """Return True if the host of the nexus has its own shim, which does not relay this session."""
-        ...
-
-    def can_reserve_quorum(self, nexus: ITNexus) -> bool:
-        """Return True if a shim arbitrates a RESERVE of the nexus, or its access rule needs none."""
-        ...
-
-    def is_local_host(self, nexus: ITNexus) -> bool | None:
-        """Return whether the host of the nexus is at this array's site, or None if that is not configured."""
         ...
 
     @property
@@ -119,20 +73,8 @@ class CommandServer(Protocol):
         """Execute a command as if an initiator had sent it. Errors are returned in the outcome, not raised."""
         ...
 
-    def abort_in_transports(self, nexuses: Collection[ITNexus], lun: int) -> None:
-        """Abort the commands from ``nexuses`` for ``lun`` that are still queued in a transport."""
-        ...
-
     def report_conflict(self, lu: LogicalUnit, task: ScsiTask) -> TaskOutcome:
         """Return the outcome for a command that conflicts with a reservation: RESERVATION CONFLICT or BUSY."""
-        ...
-
-    def is_logged_in(self, nexus: ITNexus) -> bool:
-        """Return True while the nexus has a session. Its commands may still be in flight after the session ends."""
-        ...
-
-    def probe_nexus(self, nexus: ITNexus) -> None:
-        """Ping the initiator of the nexus, and end its session if no reply arrives in time."""
         ...
 
     def port_designators(self, relative_target_port: int) -> tuple[Designator, ...]: ...
@@ -151,12 +93,6 @@ class CommandServer(Protocol):
     @property
     def peer_port_groups(self) -> TargetPortGroups:
         """The target port groups of the peer array."""
-        ...
-
-    def set_access_states(
-        self, states: Mapping[int, AccessState], *, by: ITNexus | None = None, lun: int | None = None
-    ) -> None:
-        """Set ALUA states, and establish a unit attention for every nexus except the requester ``by``."""
         ...
 
 

@@ -31,7 +31,7 @@ class LocalReservations:
 
     def is_active(self, nexus: ITNexus) -> bool:
         """Return True if the nexus is logged in or has commands in flight."""
-        return self._server.is_logged_in(nexus) or bool(self._lu.tasks.find_by_nexus(nexus))
+        return self._server.nexuses.is_logged_in(nexus) or bool(self._lu.tasks.find_by_nexus(nexus))
 
     def find_isids(self, name: TransportId) -> list[bytes]:
         """Return the ISIDs of all attached or registered ports of the named initiator (SPC-4 7.6.4.6)."""
@@ -75,7 +75,7 @@ class LocalReservations:
         others = [task for task in lu.tasks.all() if (task.nexus, task.tag) != (requester, tag)]
         abort([task for task in others if task.nexus in preempted])
         aborted = [task for task in others if task.is_aborted]  # includes tasks that were aborted earlier
-        self._server.abort_in_transports(preempted, lu.lun)
+        self._server.transports.abort_queued(preempted, lu.lun)
 
         ended = Event()
         running = [task for task in aborted if not lu.tasks.is_dormant(task)]

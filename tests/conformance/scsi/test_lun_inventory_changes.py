@@ -70,7 +70,7 @@ async def test_masked_lu_raises_no_unit_attention(bench, luns, is_notified):
 async def test_drain_waits_for_commands_in_flight(slow_bench, slow_volume):
     write = asyncio.create_task(slow_bench.run("2a 00 00000000 00 0001 00", bytes(512)))
     await slow_volume.until_held("write")
-    drained = asyncio.create_task(slow_bench.server.drain(slow_bench.lu))
+    drained = asyncio.create_task(slow_bench.server.task_management.drain(slow_bench.lu))
     await asyncio.sleep(0)
     assert not drained.done()
     slow_volume.release()

@@ -130,7 +130,7 @@ async def test_nexus_loss_discards_the_mask(server: DeviceServer) -> None:
 
 @pytest.fixture
 def read_only_server(server: DeviceServer) -> DeviceServer:
-    server._masks[MASKED] = LunMask(None, read_only=True)
+    server.nexuses.masks[MASKED] = LunMask(None, read_only=True)
     return server
 
 

@@ -212,7 +212,7 @@ async def test_commands_still_queued_in_the_transport_are_aborted(pr):
         def abort_queued(self, nexuses, lun):
             aborts.append((set(nexuses), lun))
 
-    pr.bench.server.transports.append(Transport())
+    pr.bench.server.transports.add(Transport())
     await pr.register(NEXUS_A, NEXUS_B)
     await pr.out(PREEMPT, NEXUS_B, KEY_B)
     assert aborts == []

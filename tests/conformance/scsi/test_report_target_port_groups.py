@@ -3,6 +3,7 @@
 import pytest
 
 from storage_model.standards.scsi_target_port_groups import AccessState, StatusCode, decode_target_port_groups
+from target.scsi.unit.alua_transition import set_access_states
 from tests.conformance.scsi.target_ports import PORT_2_A, REPORT, report, set_states, with_two_ports
 
 TWO_GROUPS = bytes.fromhex(
@@ -52,7 +53,7 @@ async def test_status_code_distinguishes_explicit_from_implicit_changes(bench):
     assert {group.status for group in (await report(bench)).values()} == {StatusCode.NONE}
     await set_states(bench, {2: AccessState.STANDBY})
     assert (await report(bench))[2].status is StatusCode.ALTERED_BY_COMMAND
-    bench.server.set_access_states({2: AccessState.ACTIVE_OPTIMIZED})
+    set_access_states(bench.server, {2: AccessState.ACTIVE_OPTIMIZED})
     bench.lu.unit_attentions.pending.clear()
     groups = await report(bench)
     assert groups[2].status is StatusCode.ALTERED_IMPLICITLY and groups[1].status is StatusCode.NONE

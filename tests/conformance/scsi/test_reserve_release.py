@@ -86,7 +86,7 @@ async def test_new_session_gets_busy_while_the_old_holder_session_drains(slow_be
 async def test_holder_is_probed_when_it_conflicts_with_its_own_host(bench):
     """The host may have rebooted after a power loss, and only the probe would end its old session."""
     probed: list[ITNexus] = []
-    bench.server.transports.append(SimpleNamespace(probe_nexus=probed.append))
+    bench.server.transports.add(SimpleNamespace(probe_nexus=probed.append))
     again = ITNexus(bench.nexus_a.initiator_name, b"\x80\0\0\0\0\x07")
     bench.server.nexus_established(again)
     bench.lu.unit_attentions.take(again)

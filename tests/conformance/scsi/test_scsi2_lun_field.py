@@ -32,7 +32,7 @@ COMMANDS = [
 def bench_of(*luns: int) -> Bench:
     bench = make_bench()
     units = {lun: LogicalUnit(lun, MemoryVolume(BLOCKS * BLOCK), UnitIdentity(f"30095-{lun}")) for lun in luns}
-    bench.server.logical_units = units
+    bench.server.logical_units = bench.server.nexuses.logical_units = units
     for unit in units.values():
         unit.unit_attentions.add_nexus(NEXUS_A)
         unit.unit_attentions.take(NEXUS_A)

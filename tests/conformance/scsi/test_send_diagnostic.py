@@ -15,7 +15,7 @@ async def test_default_self_test_and_empty_parameter_list_succeed(bench, byte_1)
 async def test_scsi2_lun_field_is_accepted_with_selftest():
     """SELF-TEST CODE must be 000b if SELFTEST is 1, so bits 7:5 can only be the SCSI-2 LUN field."""
     bench = make_bench()
-    bench.server.logical_units = {3: bench.lu}
+    bench.server.logical_units = bench.server.nexuses.logical_units = {3: bench.lu}
     outcome = await bench.run("1d 64", lun=3)
     assert outcome.status is ScsiStatus.GOOD
 

@@ -3,6 +3,7 @@
 import pytest
 
 from storage_model.standards.scsi_target_port_groups import AccessState, set_target_port_groups
+from target.scsi.unit.alua_transition import set_access_states
 from target.scsi.unit.lun_mask import LunMask
 from tests.conformance.scsi.target_ports import PORT_2_A, PORT_2_B, report, set_cdb, set_states, with_two_ports
 
@@ -95,7 +96,7 @@ async def test_setting_the_current_state_raises_no_unit_attention(bench):
 async def test_implicit_change_raises_unit_attention_for_every_nexus(bench):
     """SPC-4 5.15.2.6."""
     with_two_ports(bench)
-    bench.server.set_access_states({2: AccessState.ACTIVE_NON_OPTIMIZED})
+    set_access_states(bench.server, {2: AccessState.ACTIVE_NON_OPTIMIZED})
     for nexus in (bench.nexus_a, bench.nexus_b, PORT_2_A):
         assert (await bench.refused("00", nexus=nexus)).asc_ascq == 0x2A06
 

@@ -99,9 +99,9 @@ async def test_reattached_host_can_write_until_the_wwid_changes_again(changed: B
     server = changed.server
     unit = server.logical_units[LUN]
     for identity in (UnitIdentity("third"), UnitIdentity("fourth")):
-        server.reattach(unit, NEXUS_A.initiator_name)
+        server.stale_hosts.reattach(unit, NEXUS_A.initiator_name)
         assert await sense(changed, WRITE, bytes(BLOCK)) == ""
-        server.set_identity(unit, identity)
+        server.stale_hosts.set_identity(unit, identity)
         assert await sense(changed, WRITE, bytes(BLOCK)) == NOT_SUPPORTED
 
 
@@ -138,7 +138,7 @@ async def test_host_that_has_read_the_new_wwid_stays_stale_if_the_old_lu_returns
         replace_lu(changed, identity)
         await changed.run(cdb, lun=LUN)
         assert await sense(changed, WRITE, bytes(BLOCK)) == NOT_SUPPORTED
-    changed.server.reattach(changed.server.logical_units[LUN], NEXUS_A.initiator_name)
+    changed.server.stale_hosts.reattach(changed.server.logical_units[LUN], NEXUS_A.initiator_name)
     assert await sense(changed, WRITE, bytes(BLOCK)) == ""
 
 
@@ -223,5 +223,5 @@ async def test_replacement_while_masked_makes_the_mapping_stale(bench: Bench) ->
     bench.server.set_lun_mask(NEXUS_A, None)
     assert (await bench.run("00")).sense[12:14] == b"\x3f\x0e"
     assert await sense(bench, WRITE, bytes(BLOCK)) == NOT_SUPPORTED
-    bench.server.reattach(bench.server.logical_units[LUN], NEXUS_A.initiator_name)
+    bench.server.stale_hosts.reattach(bench.server.logical_units[LUN], NEXUS_A.initiator_name)
     assert await sense(bench, WRITE, bytes(BLOCK)) == ""

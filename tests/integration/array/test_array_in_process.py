@@ -206,8 +206,9 @@ async def test_stop_during_volume_removal_closes_every_file(
         with monkeypatch.context() as patch:
             if stopped_in == "abort_all":
                 patch.setattr(served_volume, "DRAIN_TIMEOUT_SECONDS", 0.0)
-                patch.setattr(array.server, "drain", hang)
-            patch.setattr(array.storage.sanitize if stopped_in == "detach" else array.server, stopped_in, hang)
+                patch.setattr(array.server.task_management, "drain", hang)
+            owner = array.storage.sanitize if stopped_in == "detach" else array.server.task_management
+            patch.setattr(owner, stopped_in, hang)
             reloading = asyncio.create_task(reload_array(array, config(tmp_path, VOLUME.format(1), VOLUME.format(2))))
             waiting = asyncio.create_task(reached.wait())
             await asyncio.wait({reloading, waiting}, timeout=10, return_when=asyncio.FIRST_COMPLETED)

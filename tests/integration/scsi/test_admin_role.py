@@ -45,7 +45,7 @@ class Bench:
         }
         server = DeviceServer(self.units)
         self.portal = IscsiPortal(TARGET, server, access=AccessControl(RULES))
-        server.transports.append(self.portal)
+        server.transports.add(self.portal)
         self._cleanup = cleanup
 
     async def log_in(self, name: str) -> IscsiSession:

@@ -31,7 +31,7 @@ async def read(site: Site, lba: int) -> str | None:
 
 async def reserve(site: Site) -> bool:
     """Send RESERVE(6) from the site's host, which logs in first if necessary. Return True for GOOD."""
-    if not site.server.is_logged_in(site.nexus()):
+    if not site.server.nexuses.is_logged_in(site.nexus()):
         site.server.nexus_established(site.nexus())
     return (await execute(site, RESERVE_6)).status is ScsiStatus.GOOD
 

@@ -14,5 +14,5 @@ async def test_stale_lun_mapping_is_a_finding_for_a_host_but_not_for_a_shim() ->
             nexus = ITNexus(name, bytes(6))
             array.server.nexus_established(nexus)
             array.server.attachments.record_use(nexus, array.units[0])
-            array.server.set_identity(array.units[0], UnitIdentity(name))
+            array.server.stale_hosts.set_identity(array.units[0], UnitIdentity(name))
             assert [finding.kind for finding in array.health().findings] == kinds

@@ -67,7 +67,7 @@ async def test_long_queued_write_is_forwarded_only_if_its_host_replies_to_a_ping
     async def ping_nexus(nexus: ITNexus) -> bool:
         return replies
 
-    pair.b.server.transports.append(SimpleNamespace(ping_nexus=ping_nexus))
+    pair.b.server.transports.add(SimpleNamespace(ping_nexus=ping_nexus))
     write = await queue_write(pair.b, "new")
     at_a = pair.a.replica.peer.heartbeat
     at_b = pair.b.replica.peer.heartbeat
@@ -173,7 +173,7 @@ async def test_write_that_expires_on_the_link_is_sent_again_if_its_host_replies_
             at_b.last_received = at_a.next_sequence()
         await receive(frame)
 
-    pair.b.server.transports.append(SimpleNamespace(ping_nexus=ping_nexus))
+    pair.b.server.transports.add(SimpleNamespace(ping_nexus=ping_nexus))
     monkeypatch.setattr(pair.a.array, "receive", receive_late)
     task = ScsiTask(pair.b.nexus(), 0, 7, write_cdb(0), block("new"))
     assert (await pair.b.server.execute(task)).status is ScsiStatus.GOOD
@@ -216,7 +216,7 @@ async def test_long_write_with_a_refused_piece_is_sent_again_and_never_gets_busy
             at_b.last_received = at_a.next_sequence()
         await receive(frame)
 
-    pair.b.server.transports.append(SimpleNamespace(ping_nexus=ping_nexus))
+    pair.b.server.transports.add(SimpleNamespace(ping_nexus=ping_nexus))
     monkeypatch.setattr(pair.a.array, "receive", expire_second_piece)
     count = 2 * MIN_WINDOW_BYTES // BLOCK
     task = ScsiTask(pair.b.nexus(), 0, 7, write_cdb(0, count), block("new") * count)

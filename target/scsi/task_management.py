@@ -1,0 +1,133 @@
+"""Task management functions and resets (SAM-5 6.3, 7). [C]"""
+
+from asyncio import Event, create_task, gather
+from collections.abc import Collection, Sequence
+
+from storage_model.errors import CheckCondition
+from storage_model.nexus import ITNexus
+from storage_model.protocol.unit_frames import UnitChange
+from storage_model.standards.scsi_cdb import RESERVE_OPCODES, OperationCode
+from storage_model.standards.scsi_sense import AscAscq, SenseKey
+from storage_model.standards.scsi_task import TaskFunction, TaskFunctionResponse
+from target.scsi.check_condition import build_check_condition
+from target.scsi.unit.logical_unit import LogicalUnit
+from target.scsi.unit.nexus_table import NexusTable
+from target.scsi.unit.task import ScsiTask
+from target.scsi.unit.task_set import abort
+
+PAIR_CONTROL_OPCODES = (OperationCode.PAIR_CONTROL_IN, OperationCode.PAIR_CONTROL_OUT)
+
+
+class TaskManagement:
+    """The task manager for all logical units of one array."""
+
+    def __init__(self, nexuses: NexusTable) -> None:
+        self._nexuses = nexuses
+
+    async def manage_tasks(
+        self, nexus: ITNexus, function: TaskFunction, lun: int, referenced_tag: int
+    ) -> TaskFunctionResponse:
+        """Execute a task management function. No aborted task writes after this returns COMPLETE (SAM-5 7)."""
+        if function in (TaskFunction.TARGET_WARM_RESET, TaskFunction.TARGET_COLD_RESET):
+            if function is TaskFunction.TARGET_COLD_RESET and self._nexuses.has_lun_list(nexus):
+                # A cold reset would also end sessions that use LUs hidden from this nexus (RFC 7143 §11.5.1).
+                return TaskFunctionResponse.AUTHORIZATION_FAILED
+            units = list(self._nexuses.visible_units(nexus).values())
+            return await self._reset_with_peers(nexus, units, AscAscq.SCSI_BUS_RESET_OCCURRED)
+
+        if function is TaskFunction.TASK_REASSIGN:
+            return TaskFunctionResponse.REASSIGN_NOT_SUPPORTED
+        if function is TaskFunction.CLEAR_ACA:
+            return TaskFunctionResponse.NOT_SUPPORTED
+
+        unit = self._nexuses.visible_units(nexus).get(lun)
+        if unit is None or nexus in unit.stale_nexuses:
+            return TaskFunctionResponse.LUN_DOES_NOT_EXIST
+        if function is TaskFunction.LOGICAL_UNIT_RESET:
+            return await self._reset_with_peers(nexus, [unit], AscAscq.BUS_DEVICE_RESET_FUNCTION_OCCURRED)
+
+        if function is TaskFunction.ABORT_TASK:
+            task = unit.tasks.find(nexus, referenced_tag)
+            if task is None:
+                return TaskFunctionResponse.TASK_DOES_NOT_EXIST
+            await abort_and_wait(unit, [task])
+        elif function is TaskFunction.ABORT_TASK_SET:
+            await abort_and_wait(unit, unit.tasks.find_by_nexus(nexus))
+        elif function is TaskFunction.CLEAR_TASK_SET:
+            cleared_nexuses = await _clear_task_set(unit, nexus, AscAscq.COMMANDS_CLEARED_BY_ANOTHER_INITIATOR)
+            for other in cleared_nexuses - {nexus}:
+                # With TAS 0, aborted tasks get no status, so other nexuses get a unit attention (SAM-5 5.6).
+                unit.unit_attentions.establish(AscAscq.COMMANDS_CLEARED_BY_ANOTHER_INITIATOR, only=other)
+        return TaskFunctionResponse.COMPLETE
+
+    def affected_luns(self, nexus: ITNexus, function: TaskFunction, lun: int) -> Collection[int]:
+        """Return the LUNs at which :meth:`manage_tasks` aborts the commands of all nexuses for this function."""
+        visible = self._nexuses.visible_units(nexus)
+        if function is TaskFunction.TARGET_WARM_RESET:
+            return set(visible)
+        if function is TaskFunction.TARGET_COLD_RESET:
+            return () if self._nexuses.has_lun_list(nexus) else set(visible)
+        one_unit = function in (TaskFunction.CLEAR_TASK_SET, TaskFunction.LOGICAL_UNIT_RESET)
+        return {lun} if one_unit and lun in visible and nexus not in visible[lun].stale_nexuses else ()
+
+    async def _reset_with_peers(
+        self, sender: ITNexus, units: Sequence[LogicalUnit], condition: AscAscq
+    ) -> TaskFunctionResponse:
+        """Reset logical units locally and at the other arrays that export them. Return REJECTED if that fails."""
+        replications = []
+        for lu in units:
+            await self.reset(lu, condition, sender)
+            if lu.coordinator is not None:  # start before the next LU, so that a later RESERVE is not cleared
+                replications.append(create_task(lu.coordinator.replicate_unit_change(UnitChange(reset=condition))))
+
+        try:
+            await gather(*replications)
+        except CheckCondition:
+            return TaskFunctionResponse.REJECTED
+        return TaskFunctionResponse.COMPLETE
+
+    async def reset(self, lu: LogicalUnit, condition: AscAscq, sender: ITNexus | None = None) -> None:
+        """Reset an LU at this array only. The SCSI-2 reservation is cleared after the aborted tasks have ended."""
+        await _clear_task_set(lu, sender, condition)
+        lu.reset(condition)
+
+    async def drain(self, lu: LogicalUnit) -> None:
+        """Wait until all commands currently in the task set of the LU have ended."""
+        await _wait_until_ended(lu, lu.tasks.all())
+
+    async def abort_all(self, lu: LogicalUnit) -> None:
+        """Abort all commands currently in the task set of the LU, and wait until they have ended."""
+        await abort_and_wait(lu, lu.tasks.all())
+
+
+async def abort_and_wait(lu: LogicalUnit, tasks: list[ScsiTask]) -> set[ITNexus]:
+    """Abort the tasks, wait until they have ended, and return their nexuses."""
+    nexuses = abort(tasks)
+    await _wait_until_ended(lu, tasks)
+    return nexuses
+
+
+async def _clear_task_set(lu: LogicalUnit, sender: ITNexus | None, condition: AscAscq) -> set[ITNexus]:
+    """End the tasks of all nexuses for a request of ``sender``, and return the nexuses whose tasks were aborted.
+
+    Another host's RESERVE of a quorum disk fails with the unit attention ``condition``. Without a status, the owner
+    would wait for its timeout, and lose the disk meanwhile.
+
+    Pair control completes instead, unless an injected fault may hold it. An abort would not stop it, but only suppress
+    its status, so a challenger's reset would make the winner's shim time out and withdraw a claim that has committed.
+    """
+    tasks = lu.tasks.all()
+    if lu.pair is not None and lu.pair.is_quorum:
+        for task in tasks:
+            if task.cdb[0] in RESERVE_OPCODES and task.nexus != sender and not task.is_aborted:
+                task.abort_outcome = build_check_condition(CheckCondition(SenseKey.UNIT_ATTENTION, condition), lu)
+
+    nexuses = abort([task for task in tasks if task.faults or task.cdb[0] not in PAIR_CONTROL_OPCODES])
+    await _wait_until_ended(lu, tasks)
+    return nexuses
+
+
+async def _wait_until_ended(lu: LogicalUnit, tasks: list[ScsiTask]) -> None:
+    ended = Event()
+    lu.tasks.call_when_ended(tasks, ended.set)
+    await ended.wait()
