@@ -125,7 +125,7 @@ class RemoteSites:
     async def adding_peer(self, config: RemoteCopyConfig, tls: LinkTls | None) -> AsyncIterator[None]:
         """Give a running array a peer, and start the link after the body unless that raises. Raises UserError."""
         peer = self.create_peer(config, tls)
-        peer.offline_pairs = self._volumes.offline.pairs.keys()
+        peer.pairs.offline = self._volumes.offline.pairs.keys()
         try:
             await peer.prepare()
             yield

@@ -75,7 +75,7 @@ def build_array_report(
         tuple(sessions),
         health.list_causes() if sees_all_luns else (),
         peer.link.is_up if peer is not None and sees_all_luns else None,
-        peer.missing_pairs if peer is not None and sees_all_luns else (),
+        peer.pairs.only_here if peer is not None and sees_all_luns else (),
         replace(health, volumes=summaries),
         state_dir="" if is_host or config.state_dir is None else os.path.abspath(config.state_dir),
     )

@@ -176,7 +176,7 @@ class ServedPair:
             raise
 
         set_paired(self._store, True)
-        peer.add(self.control)
+        peer.pairs.add(self.control)
 
     def _load_record(
         self, metadata: MetadataStore, identity: PairIdentity, backend: Backend, volume: VolumeConfig
@@ -281,7 +281,7 @@ class ServedPair:
 
     def detach(self) -> None:
         """Unregister the pair, whose control has been retired or never started, and close its bitmap."""
-        self.peer.remove(self.config.name)
+        self.peer.pairs.remove(self.config.name)
         set_paired(self._store, False)
         self.close()
 

@@ -490,7 +490,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         before = self.offline
         self.offline = offline
         if peer is not None:
-            peer.offline_pairs = offline.pairs.keys()
+            peer.pairs.offline = offline.pairs.keys()
         for problem in offline.list_problems():
             log.error("%s", problem)
 

@@ -730,8 +730,8 @@ class HealthMonitor:
             link.is_up,
             self._history.since("link", link.is_up, now),
             down_reason=link.down_reason,
-            pairs_only_here=peer.missing_pairs,
-            pairs_only_at_peer=peer.pairs_only_at_peer,
+            pairs_only_here=peer.pairs.only_here,
+            pairs_only_at_peer=peer.pairs.only_at_peer,
             rebuilds=peer.replacement.list_rebuilds(),
             is_replacement_awaited=peer.replacement.is_awaited,
             retirement=peer.replacement.retirement,
@@ -761,7 +761,7 @@ class HealthMonitor:
         )
 
         since = self._history.since("witness", peer.is_witness_responding, now)
-        reason = peer.witness_unusable_reason if is_needed or endpoints else ""
+        reason = peer.witness_polls.unusable_reason if is_needed or endpoints else ""
         return WitnessFacts(
             is_needed, peer.is_witness_responding, reason, since, endpoints, peer.witness.false_key, is_configured
         )

@@ -248,7 +248,7 @@ class TwoSites(ABC):
 
         Enrolment takes several polls and heartbeats, which would add up to seconds at their normal intervals.
         """
-        is_shared = self.a.peer.is_witness_shared and self.b.peer.is_witness_shared
+        is_shared = self.a.peer.witness_polls.is_shared and self.b.peer.witness_polls.is_shared
         for site in self.a, self.b:
             site.thread.call(site.peer.poll_witness_now)
         return is_shared

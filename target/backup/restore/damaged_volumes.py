@@ -341,10 +341,10 @@ async def _watch_peer(context: Context, peer: Peer) -> str:
     """Return the reason why the disconnected ``peer`` may be running, or "" if the witness has lost it too."""
     site = context.array.config.peer_site_name
     wait = Wait(context)
-    first = latest = await peer.read_peer_witness_counter()
+    first = latest = await peer.witness_polls.read_peer_counter()
     while first and latest == first and wait.idle_seconds < PEER_SILENCE_SECONDS:
         await wait.pause(f"checking at the witness whether {site} is running")
-        latest = await peer.read_peer_witness_counter()
+        latest = await peer.witness_polls.read_peer_counter()
     if not latest:
         return f"no witness shows whether {site} is running"
     return "" if latest == first else f"the witness shows that {site} is running"

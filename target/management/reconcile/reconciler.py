@@ -327,7 +327,7 @@ class Reconciler:
             is_resuming = failover_state.awaits_handshake(control.replica) or is_fetching
             return not (is_resuming or _is_current_p_vol(control)) and self._catalog.peer_progress is not None
 
-        may_be_deleted = bool(removal.alone_at) or peer.lacks_counterpart(volume.name)
+        may_be_deleted = bool(removal.alone_at) or peer.pairs.lacks_counterpart(volume.name)
         return _is_current_p_vol(control) and not may_be_deleted
 
     async def _cancel_removal(self, name: str, entry: VolumeEntry) -> None:
@@ -437,7 +437,7 @@ class Reconciler:
         if self._must_wait_for_source(volume, removal):
             return
 
-        is_abandoned = peer.lacks_counterpart(volume.name) or bool(control.pair.handshake.reject_reason)
+        is_abandoned = peer.pairs.lacks_counterpart(volume.name) or bool(control.pair.handshake.reject_reason)
         is_alone = removal.alone_at == control.serial or (is_abandoned and self._is_peer_ready(volume))
         if is_alone or (replica.is_leader and replica.is_connected and self._is_peer_ready(volume)):
             force = is_alone or bool(removal.dead_hosts or removal.alone_at)

@@ -66,7 +66,7 @@ async def watch_peer(array: Array) -> None:
     while True:
         if (peer := array.peer) is not None:
             with suppress(VolumeError):  # the next round retries
-                await asyncio.gather(_greet(array, peer), peer.check_witness())
+                await asyncio.gather(_greet(array, peer), peer.witness_polls.check())
             peer.first_contact.on_checked()
         await asyncio.sleep(GREETING_INTERVAL_SECONDS)
 
