@@ -1,4 +1,4 @@
-"""The formats of a vault: its records, and the conversion of the vault that had no format number. [IO]
+"""The conversion of the vault that had no format number. [IO]
 
 That vault is a part of a state directory of format 4 (``vault_snapshots``). :func:`convert_vault` takes it out:
 
@@ -17,37 +17,20 @@ import sqlite3
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any
 
 from storage_model.errors import UserError, fix_for_file
 from storage_model.options.sizes import format_bytes
 from storage_model.process.atomic_files import sync_parent_directory, write_atomically
 from storage_model.shell import format_command
-from target.migrations.chain import Chain
 from target.migrations.vault_packs import PlannedFiles, Progress, list_points, plan_files
 from target.migrations.vault_snapshots import METADATA_FILE, VaultVolume, list_vault_volumes, read_catalog
 
 log = logging.getLogger("pairvol.backup")
 
-VAULT_RECORDS = Chain[dict[str, Any]](1, {})
-"""The JSON of a manifest, a policy or a record of damage. Each has its format number in its header."""
-
 _DIRECTORY = "vault"
 _TEMPORARY_DIRECTORY = ".vault.new"
 _SETTINGS_FILE = "secrets/vault.json"
 _PERIODS = {"s": "seconds", "min": "minutes", "h": "hours", "d": "days", "w": "weeks", "mo": "months", "y": "years"}
-
-
-def convert_record(text: bytes, number: int, name: str) -> bytes:
-    """Return the JSON of the record ``name``, which has the format ``number``, in the present format.
-
-    Raises UserError if a later release has written it, and ValueError if it is damaged.
-    """
-    VAULT_RECORDS.check(number, name)
-    if number == VAULT_RECORDS.latest:
-        return text
-    VAULT_RECORDS.convert(record := json.loads(text), number)
-    return json.dumps(record).encode()
 
 
 def read_unnumbered_vault(state_dir: Path) -> PlannedFiles | None:

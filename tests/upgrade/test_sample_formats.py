@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from target.migrations.ceph_record import GATEWAY_RECORD
-from target.migrations.vault import VAULT_RECORDS
+from target.migrations.vault_records import VAULT_RECORDS
 from target.migrations.witness import WITNESS_KEYS
 from tests.upgrade.formats import NUMBERS
 from tests.upgrade.standalone_samples import UNRELEASED, Sample

@@ -11,7 +11,7 @@ from msgspec import Meta, field
 
 from storage_model.formats import Stored, Unsigned
 from target.backup.model.protocol import BeginRequest
-from target.migrations.vault import VAULT_RECORDS, convert_record
+from target.migrations.vault_records import VAULT_RECORDS, convert_record
 
 FORMAT_VERSION = VAULT_RECORDS.latest
 MAX_RECORD_BYTES = 16 << 20

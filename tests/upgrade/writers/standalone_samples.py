@@ -29,6 +29,7 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.process.version import RELEASE
 from target.management.setup.witness_access import resolve_token
 from target.testing.harness.processes import ROOT, free_port
+from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import write_cdb
 from tests.support.managed_sites import TIMEOUT_SECONDS
 from tests.upgrade.freeze import TAR_OPTIONS
@@ -120,10 +121,7 @@ def _find_token(output: str, prefix: str) -> str:
 
 
 def _wait_for(find: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while not find():
-        assert time.monotonic() < deadline
-        time.sleep(0.5)
+    asyncio.run(wait_until(find, within=TIMEOUT_SECONDS, interval=0.5, retry_on=AssertionError))
 
 
 def _pack(scratch: Path, token: str, destination: Path, *paths: str) -> None:
@@ -152,7 +150,8 @@ def write_vault(release: Release, scratch: Path, destination: Path) -> None:
         # In the oldest release with a vault, only replicated volumes can form a group.
         release.run("join", "milan", *locate(milan, free_port()), join_token)
         servers.enter_context(release.serving_array("--state-dir", milan))
-        time.sleep(5)  # for the link
+        needs_link = "volume", "add", "db", "1M", "--active-passive", "--dry-run", "--state-dir", rome
+        _wait_for(lambda: release.run(*needs_link))
 
         luns = {"db": 0, "log": 1, "mail": 2}
         for backup, points in POINTS.items():
@@ -170,7 +169,8 @@ def write_vault(release: Release, scratch: Path, destination: Path) -> None:
                 arguments = ("run", backup) if index else ("add", backup, token, "--every", "1d")
                 release.run("backup", *arguments, "--state-dir", rome)
                 _wait_for(lambda backup=backup, index=index: len(set(list_labels(backup))) > index)
-                time.sleep(1)  # the retention keeps one point per second
+                next_second = time.time() + 1  # the retention keeps one point per second
+                _wait_for(lambda due=next_second: time.time() > due)
 
         first = min(list_labels("shop"))
         if release.name == UNNUMBERED_VAULT:
