@@ -182,6 +182,7 @@ async def _populate(release: _Release, sites: UpgradeSites) -> Expected:
     snapshot = await sites.observe(berlin, ACTIVE_ACTIVE)
     await _write(sites, ACTIVE_ACTIVE, range(2, 5), "aa after the snapshot")
     await release.until_healthy(berlin)
+    await release.manage(berlin, f"{release.dialect.split} quorum")  # these releases did not arm a new quorum disk
     await release.manage(berlin, f"{release.dialect.split} ap")
     await _write(sites, ACTIVE_PASSIVE, range(2, 5), "ap only at berlin")
     reservation = (await sites.observe(paris, ACTIVE_ACTIVE)).reservation
