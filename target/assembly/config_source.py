@@ -103,7 +103,6 @@ class ConfigSource:
 
     def _describe_written(self, file: Document, state_dir: str) -> WrittenConfiguration:
         config = self._parse_file(Sources(file), state_dir, ())
-        config.check()
         spelled = [parse_volume_option(text, position).file for position, text in enumerate(self.volumes)]
         spelled += [table.get("file") for table in file.get("volumes", [])]
         return describe_configuration(self._apply_override(config), spelled)

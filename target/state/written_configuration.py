@@ -7,18 +7,14 @@ from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import configured_parameters
 from target.configuration.volume_files import base_directory
 from target.migrations.state.conversion import WrittenConfiguration, WrittenVolume
-from target.volumes.volume_identity import read_volume_id
 
 
 def describe_configuration(config: ArrayConfig, spelled_files: Sequence[str | None]) -> WrittenConfiguration:
-    """Describe ``config``, whose volumes had the ``file`` settings ``spelled_files``. Blocks; raises UserError."""
+    """Describe ``config``, whose volumes had the ``file`` settings ``spelled_files``."""
     volumes = []
     for volume, spelled in zip(config.volumes, spelled_files, strict=True):
         path = None if volume.file is None else base_directory(config) / volume.file
-        volume_id = (read_volume_id(path) if path else None) or ""
         pair = config.find_pair(volume)
         parameters = {} if pair is None else to_json_value(configured_parameters(config, pair, volume, "", 0))
-        volumes.append(
-            WrittenVolume(volume.name, spelled or "", path, volume_id, pair.name if pair else "", parameters)
-        )
+        volumes.append(WrittenVolume(volume.name, spelled or "", path, pair.name if pair else "", parameters))
     return WrittenConfiguration(config.iqn, tuple(volumes))

@@ -2,8 +2,9 @@
 
 import json
 import os
+import re
 import sqlite3
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -13,6 +14,7 @@ from typing import Any, NamedTuple, TypeAlias
 from storage_model.errors import UserError
 
 JsonObject: TypeAlias = dict[str, Any]
+_DEVICE_OR_URL = re.compile(r"/dev/|rbd:|nbds?(\+\w+)?://")
 USE_LAST_CONFIGURATION = "start the array once with the volumes and pairs that it last had"
 
 
@@ -25,8 +27,6 @@ class WrittenVolume:
     """The file as the user has spelled it, or ""."""
     path: Path | None
     """The file that this release would open."""
-    volume_id: str
-    """The ID that this file has, or ""."""
     pair: str
     """The name of its pair, or ""."""
     pair_parameters: JsonObject
@@ -99,6 +99,13 @@ class StateConversion:
         """Move a file within its file system."""
         self.apply(FileChange(name, new_name=new_name))
 
+    def read_volume_id(self, name: str) -> str:
+        """Return the ID that a volume's file has on the disk, or ""."""
+        try:
+            return os.getxattr(self.path / name, "user.pairvol.identity").decode()
+        except OSError:  # the ID is beside a file that cannot have the attribute
+            return (self.read(f"{os.path.realpath(self.path / name)}.identity") or b"").decode().strip()
+
     def set_volume_id(self, name: str, volume_id: str) -> None:
         self.apply(FileChange(name, volume_id=volume_id))
 
@@ -113,6 +120,17 @@ class StateConversion:
     def refuse(self, problem: str, fix: str) -> UserError:
         """Return the error with which a step ends the conversion."""
         return UserError(f"state directory {self.path}: cannot be converted: {problem}; nothing was changed", fix=fix)
+
+    def list_volume_files(self) -> Sequence[str]:
+        """Return the regular files that the array has served. Raises UserError if a configured one is missing."""
+        files = []
+        for name, is_configured in self.database.execute("SELECT file, served FROM volume_file").fetchall():
+            if (path := self.path / name).is_file():
+                files.append(name)
+            elif is_configured and not path.exists() and not _DEVICE_OR_URL.match(name):
+                fix = "mount its file system or, if it is lost, create an empty file there"
+                raise self.refuse(f"volume file {path} is missing", fix)
+        return files
 
     def has_table(self, table: str) -> bool:
         """Return False for a table that is newer than the database. The array creates those after the conversion."""

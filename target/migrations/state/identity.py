@@ -10,7 +10,6 @@ records, from which it writes the register again.
 
 import json
 import os
-import re
 import secrets
 from hashlib import sha256
 
@@ -45,15 +44,8 @@ def _create_secret(state: StateConversion, identity: str) -> bytes:
 
 def _rename_side_files(state: StateConversion, old_tag: str, new_tag: str) -> None:
     directories = {f"snapshots/{name}" for name in state.list("snapshots")}
-    has_snapshots = state.has_table("snapshot") and state.database.execute("SELECT 1 FROM snapshot").fetchone()
-    for file, is_served in state.database.execute("SELECT file, served FROM volume_file").fetchall():
-        if re.match(r"rbd:|nbds?(\+\w+)?://|/dev/(?!shm/)", file):  # their side files are in the state directory
-            continue
-        path = state.path / file
-        if has_snapshots and is_served and not path.exists():
-            fix = "mount its file system or, if it is lost, create an empty file there"
-            raise state.refuse(f"volume file {path} is missing, and may have snapshots", fix)
-        directories.add(f"{os.path.realpath(path)}.snapshots")
+    if state.has_table("snapshot") and state.database.execute("SELECT 1 FROM snapshot").fetchone():
+        directories |= {f"{os.path.realpath(state.path / file)}.snapshots" for file in state.list_volume_files()}
 
     for directory in sorted(directories):
         for name in state.list(directory):

@@ -92,8 +92,8 @@ def _identify(state: StateConversion, volume: WrittenVolume) -> _File:
         fix = "start the array once in that directory, and then give the absolute path"
         raise state.refuse(f"file={volume.file} was relative to the state directory", fix)
 
-    volume_id = volume.volume_id or _generate_volume_id(path)
-    if not volume.volume_id:
+    if not (volume_id := state.read_volume_id(volume.file)):
+        volume_id = _generate_volume_id(path)
         state.set_volume_id(os.path.abspath(path), volume_id)
 
     if volume.pair:
@@ -136,7 +136,7 @@ def _find_file(state: StateConversion, files: dict[str, _File], name: str, spell
     """
     if name in files and spelled in (None, files[name].volume.file):
         return files[name]
-    if spelled and all(spelled != each.volume.file for each in files.values()) and (state.path / spelled).exists():
+    if spelled and (state.path / spelled).exists():
         raise state.refuse(
             f"it has records of volume {name} with file={spelled}, which is not configured", USE_LAST_CONFIGURATION
         )

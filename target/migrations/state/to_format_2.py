@@ -1,4 +1,4 @@
-"""The migration of a state directory from format 1 to format 2, which renamed most tables and fields."""
+"""The migration of a state directory from format 1 to format 2, which renamed most tables and fields. [IO]"""
 
 import json
 from functools import partial
@@ -22,8 +22,6 @@ ALTER TABLE known_disk RENAME COLUMN disk TO wwid;
 ALTER TABLE known_disk RENAME TO retained_wwid;
 ALTER TABLE medium_at_rest RENAME COLUMN written TO mtime_ns;
 ALTER TABLE medium_at_rest RENAME TO file_stat;
-
--- The next start records the ID and the size of each file.
 ALTER TABLE volume_file ADD COLUMN volume_id TEXT NOT NULL DEFAULT '';
 ALTER TABLE volume_file ADD COLUMN size_bytes INTEGER NOT NULL DEFAULT 0;
 """
@@ -33,6 +31,11 @@ def convert(state: StateConversion) -> None:
     """Raise UserError if the configuration lacks a pair, because only that says whether it is active/active."""
     database = state.database
     database.executescript(_RENAMES)
+
+    # A file with an unknown ID could be a copy, and would get a new WWID. The next start records the other stores.
+    for file in state.list_volume_files():
+        entry = state.read_volume_id(file), (state.path / file).stat().st_size, file
+        database.execute("UPDATE volume_file SET (volume_id, size_bytes) = (?, ?) WHERE file = ?", entry)
 
     for name, record, terms in database.execute("SELECT name, record, parameters FROM pair").fetchall():
         parameters = terms and _complete_parameters(state, name, json.loads(terms))

@@ -1,4 +1,4 @@
-"""The migration of a state directory from format 7, of release 0.2.0, to format 8."""
+"""The migration of a state directory from format 7, of release 0.2.0, to format 8. [IO]"""
 
 from target.migrations.state.conversion import JsonObject, StateConversion, rename_keys
 

@@ -1,4 +1,4 @@
-"""The migration of a state directory from format 8, of release 0.3.0, to format 9."""
+"""The migration of a state directory from format 8, of release 0.3.0, to format 9. [IO]"""
 
 from target.migrations.state.conversion import JsonObject, StateConversion, rename_keys
 
