@@ -4,10 +4,12 @@ The functions block.
 """
 
 import logging
+import shutil
 import sqlite3
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from storage_model.errors import UserError, fix_for_file
 from target.migrations.state import journal
@@ -29,7 +31,7 @@ _REBUILD = f"start with an empty state directory, and {RECREATE_HINT}"
 
 def is_current(state_dir: Path) -> bool:
     """Return False if the directory needs a conversion. Changes nothing; raises UserError if none is possible."""
-    with suppress(sqlite3.Error, OSError), closing(_open_read_only(state_dir)) as database:  # the start reports these
+    with suppress(sqlite3.Error, OSError), _open_read_only(state_dir) as database:  # the start reports these
         return read_format(database, state_dir / METADATA_FILE) == STATE_CHAIN.latest
     return True
 
@@ -76,7 +78,7 @@ def plan_conversion(state_dir: Path, configuration: Callable[[], WrittenConfigur
     with closing(sqlite3.connect(":memory:")) as database:
         state = StateConversion(state_dir, database, configuration)
         try:
-            with closing(_open_read_only(state_dir)) as original:
+            with _open_read_only(state_dir) as original:
                 original.backup(database)
             _run_steps(state, read_format(database, path))
         except sqlite3.Error as error:
@@ -117,12 +119,23 @@ def commit_conversion(state: StateConversion) -> None:
     leave_empty_log(path)
 
 
-def _open_read_only(state_dir: Path) -> sqlite3.Connection:
-    """Open the database, or an empty one if there is none, without creating or changing a file."""
+@contextmanager
+def _open_read_only(state_dir: Path) -> Iterator[sqlite3.Connection]:
+    """Open the database, or an empty one if there is none, without creating or changing a file in the directory.
+
+    To read a log, SQLite would build its index in a mapped file, and get SIGBUS on a full disk.
+    """
     path = state_dir.absolute() / METADATA_FILE
-    if not path.is_file():
-        return sqlite3.connect(":memory:")
-    mode = "mode=ro" if has_log(path) else "immutable=1"  # neither creates a log
-    if path.with_suffix(".sqlite-shm").exists():  # SQLite would rebuild this index, and get SIGBUS on a full disk
-        mode += "&readonly_shm=1"
-    return sqlite3.connect(f"{path.as_uri()}?{mode}", uri=True)
+    with ExitStack() as stack:
+        if not path.is_file():
+            uri = "file::memory:"
+        elif not has_log(path):
+            uri = f"{path.as_uri()}?immutable=1"
+        elif Path(f"{path}-shm").exists():
+            uri = f"{path.as_uri()}?mode=ro&readonly_shm=1"
+        else:  # no array is running, so a copy is consistent
+            directory = Path(stack.enter_context(TemporaryDirectory(prefix="pairvol-")))
+            for name in (METADATA_FILE, f"{METADATA_FILE}-wal"):
+                shutil.copyfile(state_dir / name, directory / name)
+            uri = (directory / METADATA_FILE).as_uri()
+        yield stack.enter_context(closing(sqlite3.connect(uri, uri=True)))

@@ -48,6 +48,8 @@ def commit(
             state.database.execute("INSERT INTO conversion VALUES (?, ?, ?, ?)", row)
     state.database.execute("VACUUM")  # the copy then needs little space, because it lacks the reserved pages
 
+    # The log's index then stays in memory. As a mapped file, it would cause SIGBUS on a full disk.
+    destination.execute("PRAGMA locking_mode = EXCLUSIVE")
     destination.execute("PRAGMA synchronous = FULL")
     destination.execute("PRAGMA wal_autocheckpoint = 1")  # the log stays small too
     state.database.backup(destination)
