@@ -30,6 +30,8 @@ log = logging.getLogger("pairvol.backup")
 _DIRECTORY = "vault"
 _TEMPORARY_DIRECTORY = ".vault.new"
 _SETTINGS_FILE = "secrets/vault.json"
+_OVERLAY_HEADER_BYTES = 512
+_REGION_BYTES = 64 << 10
 _PERIODS = {"s": "seconds", "min": "minutes", "h": "hours", "d": "days", "w": "weeks", "mo": "months", "y": "years"}
 
 
@@ -109,7 +111,7 @@ def _write_points(state_dir: Path) -> None:
 
     for record in read_catalog(state_dir)[1]:
         if record["export"]:
-            text = "vault: the export of recovery point %s of %s ends, without its host's changes; the point is held"
+            text = "vault: the export of recovery point %s of %s ends; the point is held"
             log.warning(text, record["name"], record["point"]["volume"])
 
 
@@ -170,8 +172,13 @@ def _remove_volumes(state_dir: Path, volumes: Mapping[str, VaultVolume]) -> None
 
 
 def forget_vault_volumes(database: sqlite3.Connection, state_dir: Path) -> None:
-    """Delete the rows of the vault volumes of ``state_dir`` from its database, or from a copy. Raises OSError."""
+    """Delete the rows of the vault volumes of ``state_dir`` from its database, or from a copy.
+
+    Raises OSError, or UserError if a host has changed an export, because a vault now has no place for those changes.
+    """
     volumes = list_vault_volumes(state_dir).values()
+    for volume in volumes:
+        _check_exports_are_unchanged(database, volume)
     if volumes:
         database.execute("DELETE FROM snapshot WHERE json_extract(record, '$.kind') = 'recovery point'")
     for volume in volumes:
@@ -180,6 +187,21 @@ def forget_vault_volumes(database: sqlite3.Connection, state_dir: Path) -> None:
             if Path(file).name == volume.file.name:
                 database.execute("DELETE FROM volume_stamp WHERE volume_id = ?", (volume_id,))
                 database.execute("DELETE FROM volume_file WHERE file = ?", (file,))
+
+
+def _check_exports_are_unchanged(database: sqlite3.Connection, volume: VaultVolume) -> None:
+    for (text,) in database.execute("SELECT record FROM snapshot WHERE volume = ?", (volume.name,)).fetchall():
+        record = json.loads(text)
+        for overlay in volume.side_files.glob(f"*.{record['number']}.overlay") if record["export"] else ():
+            with overlay.open("rb") as file:
+                file.seek(_OVERLAY_HEADER_BYTES)
+                changed_regions = file.read(-(-record["size_bytes"] // _REGION_BYTES))
+            if any(changed_regions):
+                raise UserError(
+                    f"cannot convert the vault: a host has written to its export of point {record['name']}; nothing"
+                    " was changed",
+                    fix=format_command("copy those changes with the earlier version, or discard them: rm {}", overlay),
+                )
 
 
 def _unlink(paths: Iterable[Path]) -> None:

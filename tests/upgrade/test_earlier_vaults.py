@@ -402,3 +402,18 @@ async def test_wrong_format_number_in_one_copy_of_a_manifest_is_repaired(tmp_pat
     async with serving(state) as vault:
         assert [each.problem for each in await verify(vault)] == ["", ""]
     assert path.read_bytes() == path.with_suffix(".b").read_bytes()
+
+
+def test_export_that_a_host_has_changed_prevents_the_conversion_until_its_changes_are_discarded(unnumbered):
+    overlay = min(unnumbered.rglob("*.overlay"))
+    overwrite(overlay, 512, b"\xa5")  # the first region is in the overlay
+    (unnumbered / "lock").touch()
+    before = hash_files(unnumbered)
+    source = ConfigSource(state_dir=str(unnumbered))
+
+    with pytest.raises(UserError, match=f"a host has written to its export .*; nothing was changed; .* rm {overlay}$"):
+        source.prepare()
+    assert hash_files(unnumbered) == before
+
+    overlay.unlink()
+    source.prepare()
