@@ -249,7 +249,7 @@ def check_link(local: SiteFacts) -> Iterator[Finding]:
     if local.release and link.peer_release and not local.release.can_connect_to(link.peer_release):
         text = f"cannot connect: it last ran {link.peer_release}, and {local.name} runs {local.release}"
         older, newer = _order_by_protocol(local.name, local.release, peer, link.peer_release)
-        detail = f"upgrade {older} to the version of {newer}, one release at a time"
+        detail = f"upgrade {older} to the version of {newer}"
         yield Finding(Kind.INCOMPATIBLE, peer, text, detail, link.since, site=peer, fixes=fixes)
         return
 
