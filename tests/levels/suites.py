@@ -64,7 +64,12 @@ PREFIXES = {
         "tests/model_check/",
         "tests/simulation/",
     ),
-    Suite.UPGRADE: ("tests/upgrade/", "tests/integration/scripts/test_version.py"),
+    Suite.UPGRADE: (
+        "tests/upgrade/test_paced_renewal.py",
+        "tests/upgrade/test_peer_version.py",
+        "tests/upgrade/test_upgrade.py",
+        "tests/integration/scripts/test_version.py",
+    ),
     Suite.PACKAGE: ("tests/integration/scripts/test_wheel.py",),
     Suite.CEPH: ("tests/system/ceph/",),
     Suite.COMMANDS: (

@@ -441,13 +441,13 @@ def no_generic_names(source: SourceFile) -> Iterator[Violation]:
             yield source.violation(node, f"class {node.name}: replace 'Manager' with a specific noun.")
 
 
-_JSON_PARSERS = ("storage_model.formats", "initiator_shim.resource_agent.group")
-"""The resource agent is an exception, because the time of its imports is part of each failover."""
+_JSON_PARSERS = ("storage_model.formats", "initiator_shim.resource_agent.group", "target.migrations.")
+"""The imports of the resource agent would delay each failover, and the migrations read formats that have no class."""
 
 
 def json_is_parsed_in_one_place(source: SourceFile) -> Iterator[Violation]:
     """Check that no module parses JSON by hand. Printing JSON is allowed."""
-    if source.module not in _JSON_PARSERS and (call := re.search(r"\bjson\.(loads?|decode)\(", source.text)):
+    if not source.module.startswith(_JSON_PARSERS) and (call := re.search(r"\bjson\.(loads?|decode)\(", source.text)):
         line = source.text.count("\n", 0, call.start()) + 1
         yield source.violation(line, "do not parse JSON by hand: declare the format with storage_model.formats.")
 

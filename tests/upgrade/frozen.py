@@ -5,15 +5,19 @@ exactly as the frozen version has left them.
 """
 
 import errno
+import os
+import re
 import shlex
 import socket
+import sqlite3
 import subprocess
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from initiator_shim.initiator.chap import ChapCredentials
 from storage_model.formats import Stored, decode_json
@@ -21,6 +25,7 @@ from storage_model.options.secret import Secret
 from storage_model.pair.states import PairRole
 from storage_model.process.version import PREVIOUS_RELEASE, RELEASE
 from target.api.health_report import Health, Kind, Level
+from target.state.stored_format import METADATA_FILE, read_format
 from target.testing.harness.processes import ProcessFailed, ProcessResult
 from target.testing.harness.waiting import wait_until
 from tests.support.hosts import GOOD, Host
@@ -66,7 +71,7 @@ class Expected(Stored, frozen=True):
 
 @dataclass(frozen=True)
 class FrozenVersion:
-    """The directory with the formats and the sample state of one release. Its name is the release, such as 0.3.0."""
+    """The directory with the formats and the sample state of one release. Its name is its number, or its date."""
 
     path: Path
 
@@ -102,15 +107,32 @@ class FrozenVersion:
     def expectations(self) -> Path:
         return self.path / "expected.json"
 
+    def read_state_format(self) -> int:
+        """Return the format number of the state directories in the sample."""
+        with TemporaryDirectory() as directory:
+            run_tar(Path(directory), "--extract", "--file", self.state, "--wildcards", f"berlin/{METADATA_FILE}*")
+            path = Path(directory, "berlin", METADATA_FILE)
+            with closing(sqlite3.connect(path)) as database:
+                return read_format(database, path)
+
     def load_expected(self) -> Expected:
-        return Expected.decode(self.expectations.read_text())
+        # In READ FULL STATUS, the releases before 0.2.0 added 8000h to the numbers of the peer's target ports.
+        return Expected.decode(re.sub("00008(00[123]00000034)", r"00000\1", self.expectations.read_text()))
 
 
 PREVIOUS_VERSION = FrozenVersion.of(PREVIOUS_RELEASE)
 COMING_VERSION = FrozenVersion.of(RELEASE)
 """The directory that ``tests.upgrade.freeze`` creates. It does not exist until the release is prepared."""
-SUPPORTED_VERSIONS = [each for each in (PREVIOUS_VERSION, COMING_VERSION) if each.path.exists()]
-"""The versions whose state this checkout opens directly."""
+ALL_VERSIONS = [FrozenVersion(each.parent) for each in sorted(VERSIONS_DIRECTORY.glob("*/state.tar.gz"))]
+
+
+def read_files(directory: Path) -> dict[Path, tuple[bytes, int, dict[str, bytes]]]:
+    """Return the content, the mtime and the extended attributes of each file."""
+    files = {}
+    for path in filter(Path.is_file, directory.rglob("*")):
+        attributes = {name: os.getxattr(path, name) for name in os.listxattr(path)}
+        files[path] = path.read_bytes(), path.stat().st_mtime_ns, attributes
+    return files
 
 
 def run_tar(directory: Path, *arguments: str | Path) -> None:

@@ -12,6 +12,8 @@ from tests.support.managed_sites import TIMEOUT_SECONDS
 from tests.upgrade.frozen import run_tar
 
 COMMITS = {
+    "2026-12-18": "89a8d3d0d1fbabbc8112bbf748d162823c619580",
+    "2026-12-25": "3a84672d172224c112e780f2c07cd528d19e80a0",
     "2026-12-26": "cbd7a3f021aff928077b00a68bc35716a7d065fe",
     "2026-12-29": "696e227f5b1f430cab8a800696a2fb0677cf03a2",
     "0.2.0": "fcb3caee9b68b60c6df607ead3edac9f0451a433",

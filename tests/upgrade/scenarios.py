@@ -25,6 +25,7 @@ from tests.upgrade.frozen import (
     PREVIOUS_VERSION,
     Expected,
     UpgradeSites,
+    read_files,
 )
 from tests.upgrade.frozen_backups import FIRST, SECOND, source_and_vault, write
 from tests.upgrade.history import read_version
@@ -40,8 +41,11 @@ FREE_BLOCKS = range(FROZEN_REGIONS * REGION_BYTES // BLOCK_BYTES, VOLUME_BYTES /
 async def check_state_is_served(sites: UpgradeSites, expected: Expected) -> None:
     """Start the installation, and check its data, WWIDs, reservation, hosts and snapshot."""
     berlin, paris = sites.both
+    before = read_files(sites.directory)
     for site in sites.both:
         await sites.check_configuration(site)
+    assert read_files(sites.directory) == before
+
     await sites.start()
     for lun, view in expected.volumes["berlin"].items():
         assert await sites.observe(berlin, lun) == view

@@ -1,4 +1,4 @@
-"""A stored or wire format changes only together with its number, which takes at most one step per release."""
+"""A stored or wire format changes only together with its number."""
 
 from pathlib import Path
 
@@ -19,39 +19,33 @@ from tests.upgrade.formats import (
     find_unreadable,
 )
 from tests.upgrade.freeze import check_numbers, is_frozen, record_formats
-from tests.upgrade.frozen import PREVIOUS_VERSION, SUPPORTED_VERSIONS, FrozenVersion
+from tests.upgrade.frozen import ALL_VERSIONS, PREVIOUS_VERSION, FrozenVersion
 
 STEPS = {
     "state": "add a step to STATE_CHAIN in target/migrations/state/steps.py",
     "link": "append a number to VERSIONS in storage_model/protocol/hello_frames.py, and keep speaking the previous one",
-    "witness": "raise FORMAT_VERSION in target/replication/witness/key_file.py, and keep reading the previous files",
-    "ceph": "raise FORMAT_VERSION in target/ceph/record.py, and keep reading the previous record",
-    "vault": "raise FORMAT_VERSION in target/backup/model/records.py, and keep reading the previous files",
+    "witness": "add a step to WITNESS_KEYS in target/migrations/witness.py",
+    "ceph": "add a step to GATEWAY_RECORD in target/migrations/ceph_record.py",
+    "vault": "add a step to VAULT_RECORDS in target/migrations/vault_records.py",
     "api": "raise API_VERSION in target/api/protocol.py, and keep serving the previous paths",
 }
 HANDLED_CHANGES: dict[str, str] = {}
 """The declarations that no longer accept all data of the previous release, and the reason why that is safe."""
 
 
-@pytest.mark.parametrize("area", NUMBERS)
-def test_format_number_is_at_most_one_step_from_the_previous_release(area: str) -> None:
-    steps = NUMBERS[area] - PREVIOUS_VERSION.numbers[area]
-    assert steps in (0, 1), "all changes of one release share one step"
+def test_link_has_only_the_protocol_of_the_previous_release_and_at_most_one_more() -> None:
+    previous = PREVIOUS_VERSION.numbers["link"]
+    assert VERSIONS in ((previous,), (previous, previous + 1))
 
 
-def test_oldest_link_protocol_is_that_of_the_previous_release() -> None:
-    assert PREVIOUS_VERSION.numbers["link"] == min(VERSIONS)
-
-
-@pytest.mark.parametrize("version", SUPPORTED_VERSIONS, ids=str)
+@pytest.mark.parametrize("version", [each for each in ALL_VERSIONS if each.formats.exists()], ids=str)
 def test_format_is_unchanged_since_its_number_was_frozen(version: FrozenVersion) -> None:
     frozen = version.formats.read_text().splitlines()
     for area, number in version.numbers.items():
         changes = find_changes(frozen, describe_formats(), area)
         if changes and number == NUMBERS[area]:
-            step = STEPS[area] if version == PREVIOUS_VERSION else "run python -m tests.upgrade.freeze again"
             advice = (
-                f"To change the format: {step}.",
+                f"To change the format: {STEPS[area]}.",
                 f"If only a name in the source has changed, and no byte, edit those lines in {version.formats}.",
                 'See "Format changes" in storage_model/README.md.',
             )

@@ -1,4 +1,4 @@
-"""This version serves the state directories of the previous release, and replaces that release under host writes."""
+"""This version replaces the previous release under host writes."""
 
 import subprocess
 import sys
@@ -12,8 +12,6 @@ from tests.upgrade.formats import NUMBERS
 from tests.upgrade.freeze import is_frozen
 from tests.upgrade.frozen import (
     PREVIOUS_VERSION,
-    QUORUM,
-    SUPPORTED_VERSIONS,
     FrozenVersion,
     UpgradeSites,
 )
@@ -22,7 +20,6 @@ from tests.upgrade.scenarios import (
     check_backups_continue,
     check_mixed_takeover,
     check_rolling_upgrade,
-    check_state_is_served,
 )
 
 # One pytest-xdist worker runs all tests, because they share the fixed ports.
@@ -41,17 +38,6 @@ def test_freeze_command_records_the_formats_of_this_checkout(tmp_path: Path) -> 
     assert frozen.load_expected().version == VERSION
 
 
-@pytest.mark.parametrize("version", SUPPORTED_VERSIONS, ids=str)
-async def test_frozen_state_is_served_with_the_same_data_wwids_and_reservation(
-    sites: UpgradeSites, version: FrozenVersion
-) -> None:
-    expected = sites.unpack(version)
-    await check_state_is_served(sites, expected)
-
-    await sites.run(sites.berlin, "pair wait quorum armed -t 30")
-    assert (await sites.paris.status(QUORUM)).has_auto_failover
-
-
 @pytest.mark.parametrize("order", [("berlin", "paris"), ("paris", "berlin")], ids="-".join)
 async def test_rolling_upgrade_loses_no_write(sites: UpgradeSites, previous_code: Path, order: tuple[str, str]) -> None:
     """berlin opens the link, so the order decides which version does that."""
@@ -65,12 +51,6 @@ async def test_takeover_between_versions_loses_no_commit(
 ) -> None:
     sites.unpack(PREVIOUS_VERSION)
     await check_mixed_takeover(sites, previous_code, getattr(sites, upgraded))
-
-
-@pytest.mark.parametrize("version", SUPPORTED_VERSIONS, ids=str)
-async def test_frozen_backups_are_restored_and_continued(version: FrozenVersion, tmp_path: Path) -> None:
-    unpack_backups(version, tmp_path)
-    await check_backups_continue(tmp_path)
 
 
 @pytest.mark.parametrize("site", ["rome", "oslo"])

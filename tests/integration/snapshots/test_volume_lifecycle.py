@@ -21,7 +21,6 @@ from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
 from target.array.array import Array
 from target.array.snapshot_operations import create_snapshot
-from target.cli.check import check_start
 from target.health.monitor import HealthMonitor
 from target.management.reconcile.site_volume import SiteVolume
 from target.scsi.unit.background_operation import BackgroundOperation
@@ -32,6 +31,7 @@ from target.testing.harness.waiting import wait_until
 from target.volumes.blocking_io import BlockingIo
 from target.volumes.volume_identity import advance_stamp, read_stamp
 from tests.support.array_reload import reload_array
+from tests.support.configuration import check_configuration
 from tests.support.loop_device import AttachLoop
 from tests.support.snapshot_array import (
     FILE,
@@ -251,14 +251,14 @@ async def test_array_without_a_state_directory_leaves_no_side_files(tmp_path: Pa
 async def test_array_without_the_state_directory_does_not_write_to_the_file(tmp_path: Path, number: int) -> None:
     for attempt in (
         Array.open(make_config(tmp_path, state=None), HealthMonitor).start(),
-        check_start(make_config(tmp_path, state=None)),
+        check_configuration(make_config(tmp_path, state=None)),
     ):
         with pytest.raises(UserError, match=r"volume v: it has snapshots, .* rm -r .*v\.img\.snapshots$"):
             await attempt
     for state in (None, "another"):
         async with running(tmp_path, FILE + "write_protected = true\n", state=state):
             pass
-    await check_start(make_config(tmp_path))
+    await check_configuration(make_config(tmp_path))
     async with running(tmp_path) as array:
         assert await read_snapshot(array, number) == OLD
 
