@@ -15,7 +15,7 @@ RELEASE = "0.7.0"
 IS_RELEASED = False
 """True if this source is ``RELEASE`` itself, and False while that is in development."""
 PREVIOUS_RELEASE = "0.6.0"
-"""The only release from which this one upgrades."""
+"""The only earlier release to which this one connects."""
 COMMIT_FILE = Path(__file__).resolve().with_name("commit.txt")
 _ROOT = COMMIT_FILE.parents[2]
 _HASH_DIGITS = 12
