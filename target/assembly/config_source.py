@@ -3,7 +3,7 @@
 import argparse
 import os
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
@@ -61,19 +61,22 @@ class ConfigSource:
 
         Raises UserError. A conversion cannot be undone, so it begins only if the configuration is valid.
         """
-        state_dir = self._find_state_dir(self.read_file())
+        file = self.read_file()  # only once, because it may be a pipe
+        state_dir = self._find_state_dir(file)
         if state_dir is None or is_current(Path(state_dir)):
-            return self.build()
+            return self._build_from_disk(file)
 
-        with closing(StateDirectory(Path(state_dir))), self.preview() as (config, conversion):
+        with closing(StateDirectory(Path(state_dir))), self._preview(file) as (config, conversion):
             assert conversion is not None
             commit_conversion(conversion)
         return config
 
-    @contextmanager
-    def preview(self) -> Iterator[tuple[ArrayConfig, StateConversion | None]]:
+    def preview(self) -> AbstractContextManager[tuple[ArrayConfig, StateConversion | None]]:
         """Yield the configuration and the state directory that a start would use. Changes nothing; raises UserError."""
-        file = self.read_file()
+        return self._preview(self.read_file())
+
+    @contextmanager
+    def _preview(self, file: Document) -> Iterator[tuple[ArrayConfig, StateConversion | None]]:
         if (state_dir := self._find_state_dir(file)) is None:
             yield self.build(Sources(file)), None
             return
@@ -84,13 +87,18 @@ class ConfigSource:
 
     def build(self, sources: Sources | None = None) -> ArrayConfig:
         """Return the configuration of ``sources``, which by default are read. Raises UserError."""
-        file = self.read_file() if sources is None else sources.file
-        state_dir = self._find_state_dir(file)
-        files = None if state_dir is None else SiteFiles(Path(state_dir))
-        if sources is None and files is not None:
-            check_is_current(files.state_dir)
-            sources = self._load_sources(file, files)
-        return self._build(sources or Sources(file), files)
+        if sources is None:
+            return self._build_from_disk(self.read_file())
+        state_dir = self._find_state_dir(sources.file)
+        return self._build(sources, None if state_dir is None else SiteFiles(Path(state_dir)))
+
+    def _build_from_disk(self, file: Document) -> ArrayConfig:
+        """Return the configuration of ``file`` and of the records in its state directory, if it has one."""
+        if (state_dir := self._find_state_dir(file)) is None:
+            return self._build(Sources(file), None)
+        files = SiteFiles(Path(state_dir))
+        check_is_current(files.state_dir)
+        return self._build(self._load_sources(file, files), files)
 
     def _build(self, sources: Sources, files: SiteFiles | None) -> ArrayConfig:
         state_dir = self._find_state_dir(sources.file)
