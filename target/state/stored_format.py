@@ -15,7 +15,6 @@ from storage_model.errors import UserError, fix_for_file
 from target.migrations.state import journal
 from target.migrations.state.conversion import StateConversion, WrittenConfiguration
 from target.migrations.state.steps import STATE_CHAIN, identify_unnumbered
-from target.migrations.vault import convert_vault
 from target.state.metadata_database import RECREATE_HINT, describe_unusable
 from target.state.reserve import lending_reserve
 from target.volumes.two_pass_copy import has_log, leave_empty_log
@@ -103,6 +102,8 @@ def _run_steps(state: StateConversion, number: int) -> None:
 
 def commit_conversion(state: StateConversion) -> None:
     """Durably apply a plan to its state directory, which the caller has locked. Raises UserError."""
+    from target.migrations.vault import convert_vault  # slow to import
+
     path = state.path / METADATA_FILE
     log.info("state directory %s: converting it to format %d", state.path, STATE_CHAIN.latest)
     convert_vault(state.path)  # its data does not fit into the journal

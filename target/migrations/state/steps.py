@@ -6,22 +6,22 @@ database. The numbers 3, 5 and 6 were never released, and 0 stands for format 5 
 
 import os
 import sqlite3
+from collections.abc import Callable
+from importlib import import_module
 from pathlib import Path
 
 from target.migrations.chain import Chain
-from target.migrations.state import to_format_1, to_format_2, to_format_4, to_format_7, to_format_8, to_format_9
 from target.migrations.state.conversion import StateConversion
+
+
+def _step_to(number: int) -> Callable[[StateConversion], None]:
+    """Return the function ``convert`` of ``to_format_NUMBER``. It is imported lazily, because few starts need it."""
+    return lambda state: import_module(f"target.migrations.state.to_format_{number}").convert(state)
+
 
 STATE_CHAIN = Chain[StateConversion](
     latest=9,
-    steps={
-        0: to_format_1.convert,
-        1: to_format_2.convert,
-        2: to_format_4.convert,
-        4: to_format_7.convert,
-        7: to_format_8.convert,
-        8: to_format_9.convert,
-    },
+    steps={0: _step_to(1), 1: _step_to(2), 2: _step_to(4), 4: _step_to(7), 7: _step_to(8), 8: _step_to(9)},
 )
 
 
