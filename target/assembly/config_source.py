@@ -12,7 +12,7 @@ from typing import Self
 
 from storage_model.errors import UserError
 from storage_model.process.locations import default_state_dir, is_witness_dir
-from storage_model.process.user_files import read_text
+from storage_model.process.user_files import read_text, require_text
 from storage_model.shell import format_command
 from target.configuration.config import ArrayConfig, assign_default_files, check_iqn, parse_config_text, read_document
 from target.configuration.derivation import Sources, derive_config, keep_closed
@@ -22,7 +22,7 @@ from target.configuration.schema import Document, write_table
 from target.configuration.volume_files import load_volume_option
 from target.emulator.device_profiles.attachment import attach_device_profile
 from target.migrations.state.conversion import StateConversion, WrittenConfiguration
-from target.state.site_files import SiteFiles
+from target.state.site_files import SETTINGS_FILE, SiteFiles
 from target.state.state_directory import StateDirectory
 from target.state.stored_format import check_is_current, commit_conversion, is_current, plan_conversion
 from target.state.written_configuration import describe_configuration
@@ -83,6 +83,7 @@ class ConfigSource:
 
         with plan_conversion(Path(state_dir), partial(self._describe_written, file, state_dir)) as conversion:
             files = SiteFiles(Path(state_dir), conversion)
+            file = self.read_file(conversion)
             yield self._build(self._load_sources(file, files), files), conversion
 
     def build(self, sources: Sources | None = None) -> ArrayConfig:
@@ -113,7 +114,7 @@ class ConfigSource:
         config = self._parse_file(Sources(file), state_dir, ())
         spelled = [parse_volume_option(text, position).file for position, text in enumerate(self.volumes)]
         spelled += [table.get("file") for table in file.get("volumes", [])]
-        return describe_configuration(self._apply_override(config), spelled)
+        return describe_configuration(self._apply_override(config), spelled, is_given=self._is_given)
 
     def _apply_override(self, written: ArrayConfig) -> ArrayConfig:
         config = self.override(written)
@@ -121,16 +122,34 @@ class ConfigSource:
             check_iqn(config.iqn, written.origin.label("iqn") if config.iqn == written.iqn else "--iqn")
         return config
 
-    def read_file(self) -> Document:
-        """Return the parsed ``config_file``, or an empty configuration. Raises UserError."""
-        if not (name := self.config_file):
+    @property
+    def _is_given(self) -> bool:
+        return bool(self.config_file or self.volumes)
+
+    def read_file(self, conversion: StateConversion | None = None) -> Document:
+        """Return the parsed ``config_file`` or, by default, the state directory's own file. Raises UserError."""
+        if name := self.config_file:
+            text = read_text(name, name, fix="give --config a TOML file, as pairvol config example prints")
+            return parse_config_text(text, name)
+        if self.volumes or (state_dir := self._find_state_dir({})) is None:
             return {}
-        text = read_text(name, name, fix="give --config a TOML file, as pairvol config example prints")
-        return parse_config_text(text, name)
+
+        name = os.path.join(state_dir, SETTINGS_FILE)
+        return parse_config_text(
+            require_text(SiteFiles(Path(state_dir), conversion).read_settings() or b"", name), name
+        )
 
     def _load_sources(self, file: Document, files: SiteFiles) -> Sources:
+        own_file = files.state_dir / SETTINGS_FILE
+        is_other = self._is_given and os.path.realpath(self.config_file or "") != os.path.realpath(own_file)
+        if is_other and files.read_settings() is not None:
+            raise UserError(
+                f"{own_file} would be ignored, because the array starts with --config or --volume",
+                fix="move its settings there, and delete it",
+            )
+
         sources = Sources(file, files.load_record(), files.load_catalog().catalog)
-        if not (self.config_file or self.volumes or sources.record.setup or sources.record.volumes):
+        if not (self._is_given or file or sources.record.setup or sources.record.volumes):
             raise _explain_blank_array(str(files.state_dir))  # it would report that it is healthy
         return sources
 
@@ -151,7 +170,8 @@ class ConfigSource:
             document["volumes"] = assign_numbers(document.get("volumes", []), (*history, *managed))
 
         credentials = os.environ.get("CREDENTIALS_DIRECTORY")
-        source = self.config_file or ("command line" if self.volumes else str(state_dir))
+        own_source = f"{state_dir}/{SETTINGS_FILE}" if sources.file else str(state_dir)
+        source = self.config_file or ("command line" if self.volumes else own_source)
         config = read_document(document, source, os.path.abspath(credentials) if credentials else None)
         return replace(config, volumes=tuple(map(attach_device_profile, config.volumes)))
 

@@ -21,6 +21,8 @@ from target.state.reserve import fill_reserve, write_with_reserve
 CATALOG_FILE = "catalog.json"
 """The stored version of the catalog. It is in the directory of secrets, because it has the hosts' CHAP secrets."""
 LUN_HISTORY_FILE = "luns.json"
+SETTINGS_FILE = "settings.toml"
+"""The hand-written configuration of an array that starts without ``--config`` and ``--volume``."""
 _FILE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:-]{0,240}")
 
 _StoredT = TypeVar("_StoredT", bound=Stored)
@@ -62,6 +64,10 @@ class SiteFiles:
     def read_secret(self, name: str) -> bytes | None:
         """Return the contents of a file in ``secrets``, or None if it does not exist."""
         return self._read(f"{SECRETS_DIRECTORY}/{name}")
+
+    def read_settings(self) -> bytes | None:
+        """Return the contents of ``SETTINGS_FILE``, or None if it does not exist."""
+        return self._read(SETTINGS_FILE)
 
     def _read(self, name: str) -> bytes | None:
         path = self.state_dir / name

@@ -9,7 +9,9 @@ from target.configuration.volume_files import base_directory
 from target.migrations.state.conversion import WrittenConfiguration, WrittenVolume
 
 
-def describe_configuration(config: ArrayConfig, spelled_files: Sequence[str | None]) -> WrittenConfiguration:
+def describe_configuration(
+    config: ArrayConfig, spelled_files: Sequence[str | None], *, is_given: bool
+) -> WrittenConfiguration:
     """Describe ``config``, whose volumes had the ``file`` settings ``spelled_files``."""
     volumes = []
     for volume, spelled in zip(config.volumes, spelled_files, strict=True):
@@ -17,4 +19,4 @@ def describe_configuration(config: ArrayConfig, spelled_files: Sequence[str | No
         pair = config.find_pair(volume)
         parameters = {} if pair is None else to_json_value(configured_parameters(config, pair, volume, "", 0))
         volumes.append(WrittenVolume(volume.name, spelled or "", path, pair.name if pair else "", parameters))
-    return WrittenConfiguration(config.iqn, tuple(volumes))
+    return WrittenConfiguration(config.iqn, tuple(volumes), is_given)

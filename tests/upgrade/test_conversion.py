@@ -7,6 +7,7 @@ import shutil
 import sqlite3
 import sys
 from contextlib import closing, suppress
+from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
@@ -232,3 +233,24 @@ def test_damaged_record_is_an_error_that_changes_nothing(tmp_path):
     with pytest.raises(UserError, match=r"a record is damaged .*; nothing was changed; restore the directory"):
         source.prepare()
     assert describe(tmp_path / "berlin") == before
+
+
+@pytest.mark.parametrize("release", ["2026-12-26", "2026-12-29"])
+def test_own_drop_in_and_encrypted_volume_move_to_the_settings_file(release, tmp_path):
+    source = unpack_site(release, tmp_path)
+    drop_ins = tmp_path / "berlin" / "config.d"
+    (drop_ins / "local.toml").write_text('[array]\ncopy_rate = "200MiB"\n')
+    with (drop_ins / "volume-local.toml").open("a") as file:
+        file.write("encrypted = true\n")
+
+    config = source.prepare()
+
+    assert config == source.build() and not drop_ins.exists()
+    assert config.copy_rate == 200 << 20
+    assert [(each.name, each.lun, each.is_managed) for each in config.volumes if each.encrypted] == [
+        ("local", 3, False)
+    ]
+
+    with pytest.raises(UserError, match=r"settings\.toml would be ignored"):
+        replace(source, volumes=["1MiB"]).prepare()
+    assert replace(source, config_file=str(tmp_path / "berlin" / "settings.toml")).prepare() == config

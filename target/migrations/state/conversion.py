@@ -39,6 +39,8 @@ class WrittenConfiguration:
 
     iqn: str
     volumes: tuple[WrittenVolume, ...]
+    is_given: bool
+    """True if the array starts with ``--config`` or ``--volume``."""
 
 
 class FileChange(NamedTuple):

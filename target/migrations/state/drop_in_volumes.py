@@ -12,7 +12,7 @@ _VOLUME_KEYS = (
     *("name", "lun", "ldev", "size", "file", "nbd", "block", "physical", "provisioning"),
     *("quorum", "write_protected", "pending", "needs_backup"),
 )
-_FILE_ONLY_KEYS = (
+FILE_ONLY_KEYS = (
     *("memory", "removable", "encrypted", "vendor", "product", "revision", "emulate", "max_transfer"),
     "rbd",  # other gateways may serve such an image, which is not so for one in a site record
 )
@@ -66,7 +66,7 @@ def _find_volume(drop_in: DropIn, name: str) -> JsonObject:
         raise drop_in.refuse("no command has written this file, and this release reads no drop-ins")
 
     volume: JsonObject = {key: value for key, value in volumes[0].items() if value is not False}
-    for key in sorted(volume.keys() & set(_FILE_ONLY_KEYS)):
+    for key in sorted(volume.keys() & set(FILE_ONLY_KEYS)):
         raise drop_in.refuse(f"only a hand-written volume can now have the key {key}")
     drop_in.check_keys(volume, _VOLUME_KEYS)
 

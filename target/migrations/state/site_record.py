@@ -7,6 +7,7 @@ from storage_model.options.address import split_address
 from target.migrations.state.conversion import JsonObject, StateConversion, encode, rename_keys
 from target.migrations.state.drop_in_volumes import MOVE_PAIR_TO_FILE, PREFIX, describe_volume
 from target.migrations.state.drop_ins import DIRECTORY, DropIn, delete_secrets, read_drop_ins
+from target.migrations.state.settings_file import belongs_in_file, write_settings_file
 from target.migrations.state.shared_catalog import convert_catalog
 
 _JOINS_FILE = "secrets/setup.json"
@@ -21,10 +22,12 @@ _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE--
 
 
 def replace_drop_ins(state: StateConversion) -> None:
-    """Raise UserError for a drop-in with settings that only the hand-written configuration can now have."""
+    """Raise UserError for a drop-in that changes a setting of the other owner, the file or the commands."""
     drop_ins = read_drop_ins(state)
     # The conversion of the vault removes the volumes that store its recovery points.
     remaining = {name: each for name, each in drop_ins.items() if not _is_vault_volume(each)}
+    if hand_written := [remaining.pop(name) for name, each in list(remaining.items()) if belongs_in_file(each)]:
+        write_settings_file(state, hand_written)
 
     record = _convert_site(remaining.pop("site"), remaining.pop("link", None)) if "site" in remaining else {}
     catalog = convert_catalog(state, remaining.pop("witness", None))
@@ -37,7 +40,7 @@ def replace_drop_ins(state: StateConversion) -> None:
     for name, drop_in in remaining.items():
         if name in ("link", "portals"):
             raise drop_in.refuse(f"a command has changed the hand-written {name}, which commands no longer do")
-        raise drop_in.refuse("no command has written this file, and this release reads no drop-ins")
+        raise drop_in.refuse("it changes a pair, the link or a volume, and this release reads no drop-ins")
 
     if record:
         state.write("secrets/site.json", encode(record).encode())

@@ -22,7 +22,7 @@ from target.configuration.derivation import derive_config, is_closed, keep_close
 from target.configuration.site_record import SiteRecord, Store
 from target.configuration.volumes import Pending
 from target.management.setup.site_directory import Joins
-from target.migrations.state.conversion import StateConversion
+from target.migrations.state.conversion import StateConversion, WrittenConfiguration
 from target.migrations.state.first_catalog import create_catalog
 from target.migrations.state.join_tokens import convert_join_tokens
 from target.migrations.state.site_record import replace_drop_ins
@@ -81,7 +81,7 @@ class Site:
 
     def convert(self):
         with closing(sqlite3.connect(self.path / "metadata.sqlite")) as database:
-            self.state = StateConversion(self.path, database, None)
+            self.state = StateConversion(self.path, database, lambda: WrittenConfiguration("", (), is_given=True))
             if self.release == FORMAT_2:
                 convert_join_tokens(self.state)
                 create_catalog(self.state)
@@ -414,8 +414,8 @@ def test_witness_that_one_site_has_missed_replaces_that_of_init(berlin, paris, s
 @pytest.mark.parametrize(
     ("name", "document", "problem"),
     [
-        ("local", {"array": {"copy_rate": "200MiB"}}, "no command has written this file"),
-        ("host-rules", {"access": [{"initiator": "*"}]}, "no command has written this file"),
+        ("local", {"array": {"copy_rate": "200MiB"}}, "only the hand-written configuration can now have"),
+        ("rules", {"access": [{"initiator": "*"}]}, "only the hand-written configuration can now have"),
         ("admin", {"access": [{"initiator": NODE, "admin": True}]}, f"no command has written the rule for {NODE}"),
         ("portals", {"array": {"portals": ["192.0.2.1:3260"]}}, "changed the hand-written portals"),
         (
@@ -427,14 +427,15 @@ def test_witness_that_one_site_has_missed_replaces_that_of_init(berlin, paris, s
         (
             "volume-db",
             {"volumes": [{"name": "db", "encrypted": True}]},
-            "hand-written volume can now have the key encrypted",
+            "only the hand-written configuration can now have",
         ),
-        ("volume-db", {"volumes": [{"name": "db", "rbd": "a/b"}]}, "hand-written volume can now have the key rbd"),
+        ("volume-db", {"volumes": [{"name": "db", "rbd": "a/b"}]}, "only the hand-written configuration can now have"),
+        ("local", {"remote_copy": {"peer": "192.0.2.1:1"}}, "it changes a pair, the link or a volume"),
         ("witness", {"witness": {"endpoints": [], "password_env": "A"}}, "password from the environment"),
         ("witness", {"witness": {"endpoints": [], "ca_file": "lost"}}, "ca_file = 'lost' does not exist"),
     ],
 )
-def test_drop_in_that_no_record_can_replace_is_refused(berlin, name, document, problem):
+def test_drop_in_that_no_record_can_replace_is_refused_beside_a_configuration_file(berlin, name, document, problem):
     berlin.write(name, document)
     with pytest.raises(UserError, match=f"config.d/{name}.toml: .*{problem}"):
         berlin.convert()
