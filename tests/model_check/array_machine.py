@@ -246,6 +246,8 @@ class _Member:
             store=Detached(),
             throttle=Throttle(sleep=array.pass_time),
         )
+        if not self.volume.is_plain:
+            self.unit.vectored_volume = None  # commands still try the volume's synchronous methods, one at a time
         self.replica = self.control.replica
         # To keep the state space small, the model has no unit attentions from the pair, and no grace period. It
         # replicates mode pages and resets only for active/active pairs.

@@ -122,7 +122,8 @@ class NumberVolume(Volume):
     since then were lost.
     """
 
-    has_lost_writes = False
+    has_fast_path = True
+    has_lost_writes = is_plain = False
     flushed = -1
     """The content that survives a power loss; -1 if all writes survive."""
 
@@ -180,7 +181,7 @@ class NumberVolume(Volume):
 class PlainNumber(NumberVolume):
     """A volume that lets transports start writes on the fast path."""
 
-    has_fast_path = True
+    is_plain = True
 
 
 class CachedNumber(NumberVolume):
