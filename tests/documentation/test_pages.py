@@ -15,7 +15,7 @@ from target.api.command import CommandSpec
 from target.api.health_report import Kind
 from target.backup.model import protocol as vault_protocol
 from target.management.pair_control.display import PairUnit, as_json
-from tests.model_check.invariants import CHECKED
+from tests.campaigns.model_check.invariants import CHECKED
 from tests.support.architecture_rules import PACKAGES
 from tests.support.generated_pages import GENERATORS, STATE_DIAGRAM, UPDATE_COMMAND, draw_state_diagram, regenerate
 from tests.support.pages import DIRECTORIES, ROOT, Page, page, pages

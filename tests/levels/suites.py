@@ -61,8 +61,8 @@ PREFIXES = {
     Suite.CAMPAIGNS: (
         "tests/campaigns/drills/",
         "tests/integration/iscsi/test_libiscsi_suites.py",
-        "tests/model_check/",
-        "tests/simulation/",
+        "tests/campaigns/model_check/",
+        "tests/campaigns/simulation/",
     ),
     Suite.UPGRADE: (
         "tests/upgrade/test_paced_renewal.py",
@@ -73,8 +73,8 @@ PREFIXES = {
     Suite.PACKAGE: ("tests/integration/scripts/test_wheel.py",),
     Suite.CEPH: ("tests/system/ceph/",),
     Suite.COMMANDS: (
-        "tests/simulation/management/test_contract.py::test_all_commands",
-        "tests/simulation/management/test_interruptions.py::test_no_command_is_left_half_done",
+        "tests/campaigns/simulation/management/test_contract.py::test_all_commands",
+        "tests/campaigns/simulation/management/test_interruptions.py::test_no_command_is_left_half_done",
         "tests/system/automation/",
     ),
     Suite.LINUX: ("tests/system/linux/",),

@@ -34,7 +34,7 @@ from tests.campaigns.drills.shop import (
     Stop,
 )
 from tests.campaigns.drills.stores import STORES, BlockDevice, LargeBlocks, Store
-from tests.simulation.management.state_disk import FileImage, Image, read_image
+from tests.campaigns.simulation.management.state_disk import FileImage, Image, read_image
 from tests.support.hosts import GOOD, REGION_BYTES, VOLUME_BYTES, encode_region
 from tests.support.managed_sites import ManagedSite
 

@@ -21,9 +21,9 @@ from tests.campaigns.drills.installation import INTERVAL_SECONDS, PAIRED, Kind, 
 from tests.campaigns.drills.machines import ProcessShop, SimulatedShop, prepare_machines
 from tests.campaigns.drills.shop import HOUR_SECONDS, OUTAGES, Administrator, Outage, Point, Shop
 from tests.campaigns.drills.stores import LargeBlocks, Rbd, Store
-from tests.simulation.event_loop import Process
-from tests.simulation.management.cell import CellFailed, Lab
-from tests.simulation.management.world import Backup, World
+from tests.campaigns.simulation.event_loop import Process
+from tests.campaigns.simulation.management.cell import CellFailed, Lab
+from tests.campaigns.simulation.management.world import Backup, World
 
 _INSTALLATIONS = {Kind.LOCAL: "one-site", Kind.REPLICATED: "active-passive", Kind.ACTIVE_ACTIVE: "active-active"}
 _MAX_CALLBACKS = 2_000_000

@@ -30,7 +30,7 @@ from tests.campaigns.drills.shop import (
     Stop,
 )
 from tests.campaigns.drills.stores import BlockDevice, Store
-from tests.simulation.management.state_disk import Image, read_image
+from tests.campaigns.simulation.management.state_disk import Image, read_image
 from tests.support.cdbs import SYNCHRONIZE_CACHE
 from tests.support.hosts import GOOD, REGION_BYTES, REGIONS, ZEROS
 

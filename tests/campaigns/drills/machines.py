@@ -16,10 +16,10 @@ from target.testing.harness.processes import ProcessResult
 from tests.campaigns.drills.installation import PAIRED, Kind
 from tests.campaigns.drills.shop import Administrator, Shop, Stop
 from tests.campaigns.drills.stores import Store
-from tests.simulation.event_loop import PROCESS
-from tests.simulation.management.state_disk import Image, read_image
-from tests.simulation.management.world import MACHINES, Backup, Site, World
-from tests.simulation.witness import WITNESS
+from tests.campaigns.simulation.event_loop import PROCESS
+from tests.campaigns.simulation.management.state_disk import Image, read_image
+from tests.campaigns.simulation.management.world import MACHINES, Backup, Site, World
+from tests.campaigns.simulation.witness import WITNESS
 from tests.support.managed_sites import ManagedSite
 
 

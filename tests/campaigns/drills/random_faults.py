@@ -34,9 +34,9 @@ from tests.campaigns.drills.installation import INTERVAL_SECONDS, Kind, Property
 from tests.campaigns.drills.machines import SimulatedShop
 from tests.campaigns.drills.shop import BACKUP_SECONDS, GROUP, Administrator
 from tests.campaigns.drills.stores import Store
-from tests.simulation.event_loop import Process
-from tests.simulation.management.cell import CellFailed, Lab
-from tests.simulation.management.world import MACHINES, START_SECONDS, VAULT, Backup, World
+from tests.campaigns.simulation.event_loop import Process
+from tests.campaigns.simulation.management.cell import CellFailed, Lab
+from tests.campaigns.simulation.management.world import MACHINES, START_SECONDS, VAULT, Backup, World
 from tests.support.cdbs import read_cdb, write_cdb
 from tests.support.fake_disk import FakeDisk
 from tests.support.hand_written_sites import BLOCK

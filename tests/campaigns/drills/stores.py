@@ -8,7 +8,7 @@ from typing import ClassVar
 
 from tests.campaigns.drills.disks import attach_device, write_device
 from tests.campaigns.drills.installation import Installation
-from tests.simulation.management.state_disk import FileImage
+from tests.campaigns.simulation.management.state_disk import FileImage
 from tests.support.hosts import VOLUME_BYTES
 from tests.system.ceph.small_ceph import SmallCeph
 

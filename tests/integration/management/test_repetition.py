@@ -1,4 +1,4 @@
-"""The contract of ``tests/simulation/management/contract.py``, for the commands that need real sockets or processes."""
+"""The contract of ``simulation/management/contract.py``, for the commands that need real sockets or processes."""
 
 from pathlib import Path
 

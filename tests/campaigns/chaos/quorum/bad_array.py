@@ -8,7 +8,7 @@ Usage: ``python -m tests.campaigns.chaos.quorum.bad_array serve VARIANT ARRAY_AR
 import sys
 
 from target.cli.main import main
-from tests.simulation.mutants import apply_mutant
+from tests.campaigns.simulation.mutants import apply_mutant
 
 if __name__ == "__main__":
     with apply_mutant(sys.argv[2]):

@@ -26,7 +26,7 @@ from target.testing.harness.waiting import wait_until
 from tests.campaigns.chaos.journal import Journal
 from tests.campaigns.chaos.quorum.history import ClusterHistory
 from tests.campaigns.chaos.quorum.nodes import QUORUM_LUN, ChaosCluster, Node
-from tests.simulation.clients import Client
+from tests.campaigns.simulation.clients import Client
 from tests.support.managed_sites import ManagedSite, ManagedSites
 
 T = TypeVar("T")

@@ -4,7 +4,7 @@ import argparse
 
 from tests.campaigns.chaos import runner
 from tests.campaigns.chaos.quorum.campaign import Fault, Races
-from tests.simulation.quorum_mutants import QUORUM_MUTANTS
+from tests.campaigns.simulation.quorum_mutants import QUORUM_MUTANTS
 
 SUMMARY = "races for a quorum disk with automatic failover"
 DESCRIPTION = (

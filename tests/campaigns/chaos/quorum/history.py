@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
 from tests.campaigns.chaos.active_active.history import Operation, around, first_impossible
-from tests.simulation.invariants import Invariant
+from tests.campaigns.simulation.invariants import Invariant
 
 
 class Success(NamedTuple):

@@ -34,9 +34,9 @@ from storage_model.standards.scsi_persistent_reservation import BasicParameters
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from tests.campaigns.chaos.active_active.history import EMPTY, Kind, Operation
 from tests.campaigns.chaos.quorum.history import ClusterHistory, Success
-from tests.simulation.clients import Client
-from tests.simulation.disks import number_of, numbered
-from tests.simulation.multipath import Verdict, judge
+from tests.campaigns.simulation.clients import Client
+from tests.campaigns.simulation.disks import number_of, numbered
+from tests.campaigns.simulation.multipath import Verdict, judge
 from tests.support.cdbs import RELEASE_6, RESERVE_6, pr_in_cdb, pr_out_cdb, read_cdb, write_cdb
 
 QUORUM_LUN = 0

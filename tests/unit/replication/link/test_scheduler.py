@@ -11,7 +11,7 @@ import pytest
 from target.replication.link.long_writes import LongWriteWindow
 from target.replication.link.scheduler import LinkScheduler, Traffic
 from target.replication.link.send_window import TARGET_DELAY_SECONDS, SendWindow
-from tests.simulation.event_loop import VirtualLoop
+from tests.campaigns.simulation.event_loop import VirtualLoop
 
 KIB = 1 << 10
 MIB = 1 << 20

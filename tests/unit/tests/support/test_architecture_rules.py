@@ -324,7 +324,7 @@ def test_unexpected_top_level_entry_is_reported() -> None:
     ("path", "statement", "is_allowed"),
     [
         ("scripts/benchmark/servers.py", "from tests.support.shims import shim", True),
-        ("scripts/benchmark/servers.py", "from tests.simulation.sites import SimulatedSites", False),
+        ("scripts/benchmark/servers.py", "from tests.campaigns.simulation.sites import SimulatedSites", False),
         ("tests/unit/test_a.py", "from tests.unit.test_b import helper", False),
         ("tests/unit/test_a.py", "from tests.unit import test_b", False),
         ("tests/unit/test_a.py", "from target.testing.harness.arrays import Array", True),

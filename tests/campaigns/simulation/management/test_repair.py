@@ -1,0 +1,79 @@
+"""A repair needs a further confirmation if the overwritten site cannot keep its data in a snapshot."""
+
+from collections.abc import Callable
+from unittest.mock import patch
+
+import pytest
+
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.record import PairRefused
+from storage_model.pair.states import Refusal
+from storage_model.volume import MediumFailure
+from target.replication.control.votes import Votes
+from target.replication.resync.images import ResyncImages
+from target.snapshots.array_snapshots import ArraySnapshots
+from tests.campaigns.simulation.management.steps import Scenario
+from tests.campaigns.simulation.management.world import World
+
+_REPAIR = "pair resync db --wait --accept data:db"
+
+
+async def _split_with_mismatch(world: World) -> None:
+    with (world.sites["berlin"].disk.root / "db.img").open("r+b") as file:
+        file.seek(REGION_BYTES + 4096)
+        file.write(b"rot")
+    await world.pairvol("volume verify db")
+    await world.must("pair split db")
+
+
+async def repair_is_refused_until_its_snapshot_fits(world: World) -> None:
+    await _split_with_mismatch(world)
+    with patch.object(ResyncImages, "measure_room", return_value=REGION_BYTES - 1):
+        assert "berlin may keep no snapshot" in (await world.pairvol(_REPAIR)).error
+
+    with patch.object(ResyncImages, "measure_room", return_value=REGION_BYTES):
+        await world.must(_REPAIR)
+    assert "mismatch-" in await world.must("snapshot list db", "berlin")
+
+
+async def repair_at_the_limit_of_snapshots_needs_a_confirmation(world: World) -> None:
+    await world.must("snapshot create db last --site berlin")
+    await _split_with_mismatch(world)
+    with patch("storage_model.snapshot.MAX_SNAPSHOTS", 1):
+        assert "which is the limit" in (await world.pairvol(_REPAIR)).error
+        await world.must(f"{_REPAIR} --accept snapshots:db")
+    await world.must("volume verify db")
+
+
+async def repair_whose_snapshot_fails_needs_a_confirmation(world: World) -> None:
+    await _split_with_mismatch(world)
+    with patch.object(ArraySnapshots, "create", side_effect=MediumFailure("disk error")):
+        assert "--accept snapshots:db" in (await world.pairvol(_REPAIR)).error
+        assert "would overwrite has failed" in (await world.pairvol("cci pairresync db --good p")).error
+        await world.must(f"{_REPAIR} --accept snapshots:db")
+        await world.must("volume verify db")
+
+        # A resync without a mismatch needs no snapshot.
+        await world.must("pair split db")
+        await world.must("pair resync db --wait")
+
+
+async def repeated_repair_reuses_its_snapshot(world: World) -> None:
+    await _split_with_mismatch(world)
+    with patch.object(Votes, "commit", side_effect=PairRefused(Refusal.BUSY)):
+        assert (await world.pairvol(_REPAIR)).status
+    await world.must(_REPAIR)
+    assert (await world.must("snapshot list db", "berlin")).count("mismatch-") == 1
+
+
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        repair_is_refused_until_its_snapshot_fits,
+        repair_at_the_limit_of_snapshots_needs_a_confirmation,
+        repair_whose_snapshot_fails_needs_a_confirmation,
+        repeated_repair_reuses_its_snapshot,
+    ],
+)
+def test_scenario(simulate: Callable[[Scenario], None], scenario: Scenario) -> None:
+    simulate(scenario)

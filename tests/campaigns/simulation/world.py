@@ -1,0 +1,78 @@
+"""One run of the simulator: build the system from a seed, inject faults, repair them, and check the result."""
+
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
+
+from tests.campaigns.simulation.active_active import ActiveActiveCluster
+from tests.campaigns.simulation.active_passive import ActivePassiveCluster
+from tests.campaigns.simulation.arrays import substituted
+from tests.campaigns.simulation.copies_ahead import observing_copies_ahead
+from tests.campaigns.simulation.discards import DiscardingHost, counting_skips
+from tests.campaigns.simulation.early_replies import counting_early_replies
+from tests.campaigns.simulation.features import Features, draw_features, draw_quorum_features
+from tests.campaigns.simulation.promises import checking_promises
+from tests.campaigns.simulation.quorum_cluster import QuorumCluster, counting_early_armings
+from tests.campaigns.simulation.run import Result, run_until_violation, summarize_run, surroundings
+from tests.campaigns.simulation.sites import SimulatedSites
+from tests.campaigns.simulation.unnoticed_takeover import UnnoticedTakeover
+from tests.campaigns.simulation.user_snapshots import UserSnapshots
+
+_Cluster = ActiveActiveCluster | ActivePassiveCluster | QuorumCluster | UnnoticedTakeover
+Script = Callable[[ActiveActiveCluster], Awaitable[None]]
+"""A fixed sequence of faults, for situations that random seeds rarely produce."""
+
+
+def run_seed(
+    seed: int,
+    *,
+    features: Features | None = None,
+    script: Script | None = None,
+    verbose: bool = False,
+    digest: bool = False,
+    tail: int = 0,
+) -> Result:
+    """Run one seed, and return its result with the last ``tail`` lines of the journal.
+
+    ``features`` and ``script`` replace the features and the faults that the seed would select. With ``verbose``, the
+    journal includes the arrays' and shims' INFO and WARNING log lines.
+    """
+    sites = SimulatedSites(seed, features or draw_features(seed))
+    cluster = _make_cluster(sites)
+    journal = sites.journal
+    discarding = DiscardingHost(sites, seed) if sites.features.has_discards else None
+
+    async def scenario() -> None:
+        journal.note(sites.features)
+        for array in sites.arrays:
+            array.start()
+        await cluster.start()
+        if sites.features.has_snapshots:
+            UserSnapshots(sites, seed).start()
+        with discarding.running() if discarding else nullcontext():
+            await (script(cluster) if script and isinstance(cluster, ActiveActiveCluster) else cluster.inject_faults())
+        await cluster.finish()
+
+    with (
+        substituted(sites.random),
+        checking_promises(sites),
+        counting_skips(sites),
+        counting_early_armings(sites),
+        counting_early_replies(sites),
+        observing_copies_ahead(sites),
+        surroundings(sites, seed, verbose=verbose),
+    ):
+        run_until_violation(sites, scenario())
+    return summarize_run(sites, seed, cluster.checked, digest=digest, tail=tail)
+
+
+def run_quorum_seed(seed: int, *, verbose: bool = False, digest: bool = False, tail: int = 0) -> Result:
+    """Run one seed with a cluster on a quorum disk that has automatic failover."""
+    return run_seed(seed, features=draw_quorum_features(seed), verbose=verbose, digest=digest, tail=tail)
+
+
+def _make_cluster(sites: SimulatedSites) -> _Cluster:
+    if sites.features.twist is not None:
+        return UnnoticedTakeover(sites)
+    if sites.features.has_cluster:
+        return QuorumCluster(sites)
+    return ActiveActiveCluster(sites) if sites.features.is_active_active else ActivePassiveCluster(sites)
