@@ -44,6 +44,13 @@ def read_unnumbered_vault(state_dir: Path) -> PlannedFiles | None:
         return plan_files(state_dir) if list_vault_volumes(state_dir) and not _is_converted(state_dir) else None
 
 
+def check_vault(state_dir: Path) -> None:
+    """Raise UserError if :func:`convert_vault` would refuse. This reads all data of such a vault, and blocks."""
+    with _explaining_errors(state_dir):
+        if list_vault_volumes(state_dir) and not _is_converted(state_dir):
+            _plan_points(state_dir)
+
+
 def convert_vault(state_dir: Path) -> None:
     """Convert the unnumbered vault, if any, in a state directory. It can be repeated. Blocks, and raises UserError.
 
@@ -87,14 +94,10 @@ def _is_converted(state_dir: Path) -> bool:
     return all((state_dir / _DIRECTORY / each).exists() for each in manifests)
 
 
-def _write_points(state_dir: Path) -> None:
+def _plan_points(state_dir: Path) -> PlannedFiles:
     if os.path.lexists(state_dir / _DIRECTORY):
         raise UserError(f"{state_dir / _DIRECTORY} exists, but the vault now needs that name", fix="rename it")
-    temporary = state_dir / _TEMPORARY_DIRECTORY
-    with suppress(FileNotFoundError):
-        shutil.rmtree(temporary)
 
-    log.info("vault: converting the recovery points of an earlier version; this reads all of their data twice")
     files = plan_files(state_dir)
     for error in files.errors:  # the error may be temporary, so it must not become a loss
         raise UserError(
@@ -102,7 +105,16 @@ def _write_points(state_dir: Path) -> None:
             fix="make that file readable again; to give up its data, put an empty file in its place",
         )
     _check_space(state_dir, files.size_bytes)
+    return files
 
+
+def _write_points(state_dir: Path) -> None:
+    temporary = state_dir / _TEMPORARY_DIRECTORY
+    with suppress(FileNotFoundError):
+        shutil.rmtree(temporary)
+
+    log.info("vault: converting the recovery points of an earlier version; this reads all of their data twice")
+    files = _plan_points(state_dir)
     try:
         _write_files(temporary, files)
     except OSError:

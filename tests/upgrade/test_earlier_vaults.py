@@ -39,6 +39,7 @@ from target.backup.vault.copied_vault import CopiedVault
 from target.backup.vault.directory import VaultDirectory
 from target.backup.vault.settings import load_settings
 from target.backup.vault.vault import Vault
+from target.cli.check import check_start
 from target.migrations.vault import convert_vault
 from target.state.site_files import SiteFiles
 from target.testing.harness.processes import ROOT
@@ -417,3 +418,10 @@ def test_export_that_a_host_has_changed_prevents_the_conversion_until_its_change
 
     overlay.unlink()
     source.prepare()
+
+
+async def test_check_finds_an_obstacle_of_the_conversion(unnumbered):
+    (unnumbered / "vault").mkdir()
+    preview = ConfigSource(state_dir=str(unnumbered)).preview()
+    with preview as (config, state), pytest.raises(UserError, match="the vault now needs that name"):
+        await check_start(config, state)
