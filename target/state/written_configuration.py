@@ -19,4 +19,4 @@ def describe_configuration(
         pair = config.find_pair(volume)
         parameters = {} if pair is None else to_json_value(configured_parameters(config, pair, volume, "", 0))
         volumes.append(WrittenVolume(volume.name, spelled or "", path, pair.name if pair else "", parameters))
-    return WrittenConfiguration(config.iqn, tuple(volumes), is_given)
+    return WrittenConfiguration(config.iqn, config.serial, tuple(volumes), is_given)

@@ -28,5 +28,5 @@ async def check_configuration(config: ArrayConfig) -> None:
     if config.state_dir is None:
         await check_start(config, None)
     else:
-        with plan_conversion(Path(config.state_dir), lambda: WrittenConfiguration(config.iqn, (), True)) as state:
+        with plan_conversion(Path(config.state_dir), lambda: WrittenConfiguration(config.iqn, "", (), True)) as state:
             await check_start(config, state)

@@ -199,7 +199,6 @@ def test_init_leaves_the_conversion_to_the_start(tmp_path):
         ("2026-12-18", '[[pairs]]\nname = "ap"\nvolume = "ap"\n', "", "its pair ap is not configured"),
         ("2026-12-25", '[[pairs]]\nname = "ap"\nvolume = "ap"\n', "", "its pair ap is not configured"),
         ("2026-12-18", '"ap.img"', '"unmounted/ap.img"', "unmounted/ap.img of volume ap is missing"),
-        ("2026-12-18", 'name = "local"', 'name = "renamed"', "records of volume local with file=local.img"),
     ],
 )
 def test_configuration_that_lacks_a_part_of_the_old_one_converts_nothing(release, old, new, problem, tmp_path):
@@ -213,15 +212,42 @@ def test_configuration_that_lacks_a_part_of_the_old_one_converts_nothing(release
     assert describe(tmp_path / "berlin") == before
 
 
-@pytest.mark.parametrize("release", ["2026-12-25", "2026-12-29"], ids=["for its ID", "for its side files"])
-def test_file_that_is_not_mounted_delays_the_conversion(release, tmp_path):
-    source = unpack_site(release, tmp_path)
+def test_file_of_format_1_that_is_not_mounted_delays_the_conversion(tmp_path):
+    source = unpack_site("2026-12-25", tmp_path)
     (tmp_path / "berlin" / "aa.img").rename(tmp_path / "aa.img")
     with pytest.raises(UserError, match=r"aa\.img is missing; nothing was changed; mount"):
         source.prepare()
 
     (tmp_path / "aa.img").rename(tmp_path / "berlin" / "aa.img")
     source.prepare()
+
+
+@pytest.mark.parametrize("release", ["2026-12-26", "2026-12-29"])
+def test_side_files_that_are_out_of_reach_still_belong_to_the_converted_array(release, tmp_path):
+    source = unpack_site(release, tmp_path)
+    (tmp_path / "berlin" / "aa.img.snapshots").rename(tmp_path / "elsewhere")
+    source.prepare()
+
+    with MetadataStore(tmp_path / "berlin" / METADATA_FILE, "", given=False) as store:
+        assert {each.name.partition("-")[0] for each in (tmp_path / "elsewhere").iterdir()} == {store.file_tag}
+
+
+def test_oldest_format_is_not_converted_under_another_target_name(tmp_path):
+    """The WWIDs follow from that name. The sample's serial number was configured, so it does not fit any name."""
+    unpack_site("2026-12-18", tmp_path)
+    source = ConfigSource(state_dir=str(tmp_path / "berlin"), volumes=[f"file={tmp_path}/berlin/aa.img"])
+    with pytest.raises(UserError, match="the array had another target name; nothing was changed; give the --iqn"):
+        source.prepare()
+
+
+def test_volume_of_the_oldest_format_that_is_not_configured_keeps_its_reservation_and_wwid(tmp_path):
+    unpack_site("2026-12-18", tmp_path / "whole").prepare()
+    source = unpack_site("2026-12-18", tmp_path / "part")
+    file = tmp_path / "part" / "berlin.toml"
+    file.write_text("[[".join(each for each in file.read_text().split("[[") if "local.img" not in each))
+
+    assert len(source.prepare().volumes) == 3
+    assert describe(tmp_path / "part" / "berlin") == describe(tmp_path / "whole" / "berlin")
 
 
 def test_damaged_record_is_an_error_that_changes_nothing(tmp_path):

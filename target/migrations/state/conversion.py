@@ -2,9 +2,8 @@
 
 import json
 import os
-import re
 import sqlite3
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -14,7 +13,6 @@ from typing import Any, NamedTuple, TypeAlias
 from storage_model.errors import UserError
 
 JsonObject: TypeAlias = dict[str, Any]
-_DEVICE_OR_URL = re.compile(r"/dev/|rbd:|nbds?(\+\w+)?://")
 USE_LAST_CONFIGURATION = "start the array once with the volumes and pairs that it last had"
 
 
@@ -35,9 +33,10 @@ class WrittenVolume:
 
 @dataclass(frozen=True, slots=True)
 class WrittenConfiguration:
-    """The facts that the oldest formats left to the configuration. ``iqn`` is "" if the user has given none."""
+    """The facts that the oldest formats left to the configuration. ``iqn`` and ``serial`` are "" unless given."""
 
     iqn: str
+    serial: str
     volumes: tuple[WrittenVolume, ...]
     is_given: bool
     """True if the array starts with ``--config`` or ``--volume``."""
@@ -48,7 +47,6 @@ class FileChange(NamedTuple):
 
     name: str
     data: bytes | None = None
-    new_name: str | None = None
     volume_id: str | None = None
 
 
@@ -65,8 +63,8 @@ class StateConversion:
         self.database = database
         self.changes: list[FileChange] = []
         self._read_configuration = read_configuration
-        self._contents: dict[str, bytes | Path | None] = {}
-        """The new data of each changed name, or the file on the disk that has it, or None if it is gone."""
+        self._contents: dict[str, bytes | None] = {}
+        """The new data of each changed name, or None if it is gone."""
 
     @cached_property
     def configuration(self) -> WrittenConfiguration:
@@ -75,9 +73,8 @@ class StateConversion:
 
     def read(self, name: str) -> bytes | None:
         """Return the data of a file, or None if it does not exist."""
-        content = self._contents.get(name, self.path / name)
         try:
-            return content.read_bytes() if isinstance(content, Path) else content
+            return self._contents[name] if name in self._contents else (self.path / name).read_bytes()
         except (FileNotFoundError, NotADirectoryError):
             return None
 
@@ -97,10 +94,6 @@ class StateConversion:
         """Remove a file, or a directory whose entries have been removed."""
         self.apply(FileChange(name))
 
-    def rename(self, name: str, new_name: str) -> None:
-        """Move a file within its file system."""
-        self.apply(FileChange(name, new_name=new_name))
-
     def read_volume_id(self, name: str) -> str:
         """Return the ID that a volume's file has on the disk, or ""."""
         try:
@@ -113,26 +106,12 @@ class StateConversion:
 
     def apply(self, change: FileChange) -> None:
         self.changes.append(change)
-        if change.volume_id is not None:
-            return
-        if change.new_name is not None:
-            self._contents[change.new_name] = self._contents.get(change.name, self.path / change.name)
-        self._contents[change.name] = change.data
+        if change.volume_id is None:
+            self._contents[change.name] = change.data
 
     def refuse(self, problem: str, fix: str) -> UserError:
         """Return the error with which a step ends the conversion."""
         return UserError(f"state directory {self.path}: cannot be converted: {problem}; nothing was changed", fix=fix)
-
-    def list_volume_files(self) -> Sequence[str]:
-        """Return the regular files that the array has served. Raises UserError if a configured one is missing."""
-        files = []
-        for name, is_configured in self.database.execute("SELECT file, served FROM volume_file").fetchall():
-            if (path := self.path / name).is_file():
-                files.append(name)
-            elif is_configured and not path.exists() and not _DEVICE_OR_URL.match(name):
-                fix = "mount its file system or, if it is lost, create an empty file there"
-                raise self.refuse(f"volume file {path} is missing", fix)
-        return files
 
     def has_table(self, table: str) -> bool:
         """Return False for a table that is newer than the database. The array creates those after the conversion."""

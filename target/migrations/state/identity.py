@@ -9,7 +9,6 @@ records, from which it writes the register again.
 """
 
 import json
-import os
 import secrets
 from hashlib import sha256
 
@@ -25,13 +24,12 @@ DELETE FROM witness_generation;
 
 
 def replace_identity(state: StateConversion) -> None:
-    """Give the array its secret, and rename its side files. Raises UserError if some of them may be out of reach."""
+    """Give the array its secret. That ends with the old tag of its side files, some of which may be out of reach."""
     rows = state.database.execute("SELECT serial, identity, generation FROM array").fetchall()
     state.database.executescript(_TABLES)
     for serial, identity, generation in rows:
-        secret = _create_secret(state, identity)
+        secret = _create_secret(state, identity) + bytes.fromhex(identity[:8])
         state.database.execute("INSERT INTO array VALUES (?, ?, ?)", (serial, secret, generation))
-        _rename_side_files(state, identity[:8], sha256(b"file tag " + secret).hexdigest()[:8])
 
 
 def _create_secret(state: StateConversion, identity: str) -> bytes:
@@ -40,14 +38,3 @@ def _create_secret(state: StateConversion, identity: str) -> bytes:
     if setup is None:
         return secrets.token_bytes(_SECRET_BYTES)
     return sha256(f"{identity} {setup['key_pair']['private_key']}".encode()).digest()[:_SECRET_BYTES]
-
-
-def _rename_side_files(state: StateConversion, old_tag: str, new_tag: str) -> None:
-    directories = {f"snapshots/{name}" for name in state.list("snapshots")}
-    if state.has_table("snapshot") and state.database.execute("SELECT 1 FROM snapshot").fetchone():
-        directories |= {f"{os.path.realpath(state.path / file)}.snapshots" for file in state.list_volume_files()}
-
-    for directory in sorted(directories):
-        for name in state.list(directory):
-            if name.startswith(f"{old_tag}-"):
-                state.rename(f"{directory}/{name}", f"{directory}/{new_tag}{name.removeprefix(old_tag)}")

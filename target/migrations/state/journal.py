@@ -17,22 +17,15 @@ from pathlib import Path
 from storage_model.process.atomic_files import sync_parent_directory, write_atomically
 from target.migrations.state.conversion import FileChange, StateConversion
 
-_TABLE = "CREATE TABLE conversion (name BLOB NOT NULL, data BLOB, new_name BLOB, volume_id TEXT) STRICT"
+_TABLE = "CREATE TABLE conversion (name BLOB NOT NULL, data BLOB, volume_id TEXT) STRICT"
 
 
 def load_unfinished(state: StateConversion) -> None:
     """Move the changes that an interrupted conversion has left in the database of ``state`` to its plan."""
     if state.has_table("conversion"):
         for _, change in _read_changes(state.database):
-            if not _is_renamed(state.path, change) or state.changes:  # only the first change can have begun
-                state.apply(change)
+            state.apply(change)
         state.database.execute("DROP TABLE conversion")
-
-
-def _is_renamed(state_dir: Path, change: FileChange) -> bool:
-    if change.new_name is None:
-        return False
-    return os.path.lexists(state_dir / change.new_name) and not os.path.lexists(state_dir / change.name)
 
 
 def commit(
@@ -43,9 +36,9 @@ def commit(
     with state.database:
         state.database.execute(_TABLE)
         state.database.execute(f"PRAGMA user_version = {-number}")
-        for name, data, new_name, volume_id in state.changes:
-            row = os.fsencode(name), data, new_name and os.fsencode(new_name), volume_id
-            state.database.execute("INSERT INTO conversion VALUES (?, ?, ?, ?)", row)
+        for name, data, volume_id in state.changes:
+            row = os.fsencode(name), data, volume_id
+            state.database.execute("INSERT INTO conversion VALUES (?, ?, ?)", row)
     state.database.execute("VACUUM")  # the copy then needs little space, because it lacks the reserved pages
 
     # The log's index then stays in memory. As a mapped file, it would cause SIGBUS on a full disk.
@@ -66,31 +59,19 @@ def commit(
 
 def _read_changes(database: sqlite3.Connection) -> list[tuple[int, FileChange]]:
     rows = database.execute("SELECT rowid, * FROM conversion ORDER BY rowid").fetchall()
-    return [
-        (row_id, FileChange(os.fsdecode(name), data, new_name and os.fsdecode(new_name), volume_id))
-        for row_id, name, data, new_name, volume_id in rows
-    ]
+    return [(row_id, FileChange(os.fsdecode(name), data, volume_id)) for row_id, name, data, volume_id in rows]
 
 
 def _change_file(state_dir: Path, change: FileChange) -> None:
     path = state_dir / change.name
     if change.data is not None:
-        _provide_parent(path)
+        path.parent.mkdir(mode=0o700, exist_ok=True)
+        sync_parent_directory(path.parent)
         with write_atomically(path) as file:
             file.write(change.data)
-    elif change.new_name is not None:
-        _provide_parent(new_path := state_dir / change.new_name)
-        path.rename(new_path)
-        sync_parent_directory(new_path)
-        sync_parent_directory(path)
     elif path.is_dir() and not path.is_symlink():
         with suppress(OSError):  # it stays if it has other files, or is a mount point
             path.rmdir()
     else:
         path.unlink(missing_ok=True)
         sync_parent_directory(path)
-
-
-def _provide_parent(path: Path) -> None:
-    path.parent.mkdir(mode=0o700, exist_ok=True)
-    sync_parent_directory(path.parent)

@@ -57,11 +57,8 @@ class _File:
 def convert(state: StateConversion) -> None:
     """Raise UserError if the configuration does not fit the state directory."""
     database = state.database
+    _check_configuration(state)
     files = {volume.name: _identify(state, volume) for volume in state.configuration.volumes if volume.file}
-    if not state.configuration.volumes:
-        raise state.refuse("its format needs the array's --config or --volume options", USE_LAST_CONFIGURATION)
-    if not state.configuration.iqn:
-        log.warning("the default target name has changed; to keep the hosts' logins, add --iqn %s", _DEFAULT_IQN)
 
     pairs = database.execute("SELECT * FROM pair").fetchall()
     operations = database.execute("SELECT volume, record FROM operation").fetchall()
@@ -81,6 +78,23 @@ def convert(state: StateConversion) -> None:
     for file in files.values():
         if file.volume.pair not in paired:  # the epoch has the WWID of a replica
             database.execute("INSERT INTO known_disk VALUES (?, ?)", (file.volume_id, file.wwid))
+
+
+def _check_configuration(state: StateConversion) -> None:
+    """Raise UserError if the target name, from which the WWIDs follow, is not the one that the array had."""
+    written = state.configuration
+    if not written.volumes:
+        raise state.refuse("its format needs the array's --config or --volume options", USE_LAST_CONFIGURATION)
+
+    # Unless it was configured, the serial number came from the target name, or from the default that --iqn replaced.
+    (serial,) = state.database.execute("SELECT serial FROM array").fetchone()
+    digests = (sha256(name.encode()).digest()[:4] for name in (written.iqn, _DEFAULT_IQN))
+    if serial not in (written.serial, *(str(10_000 + int.from_bytes(each) % 90_000) for each in digests)):
+        fix = f'give the --iqn that it last had or, if that is right, set serial = "{serial}" in its configuration'
+        raise state.refuse("the array had another target name", fix)
+
+    if not written.iqn:
+        log.warning("the default target name has changed; to keep the hosts' logins, add --iqn %s", _DEFAULT_IQN)
 
 
 def _identify(state: StateConversion, volume: WrittenVolume) -> _File:
@@ -131,16 +145,18 @@ def _encode_identity(serial: str) -> str:
 def _find_file(state: StateConversion, files: dict[str, _File], name: str, spelled: str | None) -> _File | None:
     """Return the file to which a record of the volume ``name`` applies, or None if its data is gone.
 
-    ``spelled`` is the volume's file when the record was made: "" for a volume in memory, and None for any file. Raises
-    UserError if that file exists, but is not configured.
+    ``spelled`` is the volume's file when the record was made: "" for a volume in memory, and None for any file. A file
+    that has left the configuration is added to ``files``.
     """
     if name in files and spelled in (None, files[name].volume.file):
         return files[name]
-    if spelled and (state.path / spelled).exists():
-        raise state.refuse(
-            f"it has records of volume {name} with file={spelled}, which is not configured", USE_LAST_CONFIGURATION
-        )
-    return None
+    if not spelled or not (path := state.path / spelled).is_file():
+        return None
+
+    key = f"{name} {spelled}"
+    if key not in files and not any(os.path.samestat(path.stat(), each.status) for each in files.values()):
+        files[key] = _identify(state, WrittenVolume(name, spelled, path, "", {}))
+    return files.get(key)
 
 
 def _convert_pair(

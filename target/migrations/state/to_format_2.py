@@ -1,6 +1,7 @@
 """The migration of a state directory from format 1 to format 2, which renamed most tables and fields. [IO]"""
 
 import json
+import os
 from functools import partial
 
 from target.migrations.state.conversion import USE_LAST_CONFIGURATION, JsonObject, StateConversion, encode, rename_keys
@@ -32,16 +33,30 @@ def convert(state: StateConversion) -> None:
     database = state.database
     database.executescript(_RENAMES)
 
-    # A file with an unknown ID could be a copy, and would get a new WWID. The next start records the other stores.
-    for file in state.list_volume_files():
-        entry = state.read_volume_id(file), (state.path / file).stat().st_size, file
-        database.execute("UPDATE volume_file SET (volume_id, size_bytes) = (?, ?) WHERE file = ?", entry)
+    _record_files(state)
 
     for name, record, terms in database.execute("SELECT name, record, parameters FROM pair").fetchall():
         parameters = terms and _complete_parameters(state, name, json.loads(terms))
         converted = _convert_pair(json.loads(record), parameters["size_bytes"] if parameters else 0)
         row = name, encode(converted), parameters and encode(parameters)
         database.execute("REPLACE INTO pair VALUES (?, ?, ?)", row)
+
+
+def _record_files(state: StateConversion) -> None:
+    """Store the ID and the size of each regular file. One with an unknown ID could be a copy, and gets a new WWID."""
+    files = dict(state.database.execute("SELECT file, served FROM volume_file").fetchall())
+    for volume in state.configuration.volumes:  # it may have been moved
+        if volume.path is None or volume.path.is_relative_to("/dev"):
+            continue
+        name = os.path.abspath(volume.path).removeprefix(os.path.join(os.path.abspath(state.path), ""))
+        if files.setdefault(name, False) and not volume.path.exists():
+            fix = "mount its file system or, if it is lost, create an empty file there"
+            raise state.refuse(f"volume file {volume.path} is missing", fix)
+
+    for name, is_served in files.items():
+        if volume_id := state.read_volume_id(name):
+            row = name, is_served, volume_id, (state.path / name).stat().st_size
+            state.database.execute("REPLACE INTO volume_file VALUES (?, ?, ?, ?)", row)
 
 
 def _complete_parameters(state: StateConversion, pair: str, terms: JsonObject) -> JsonObject:

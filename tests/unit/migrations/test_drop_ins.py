@@ -81,7 +81,7 @@ class Site:
 
     def convert(self):
         with closing(sqlite3.connect(self.path / "metadata.sqlite")) as database:
-            self.state = StateConversion(self.path, database, lambda: WrittenConfiguration("", (), is_given=True))
+            self.state = StateConversion(self.path, database, lambda: WrittenConfiguration("", "", (), is_given=True))
             if self.release == FORMAT_2:
                 convert_join_tokens(self.state)
                 create_catalog(self.state)
