@@ -5,9 +5,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from storage_model.pair.states import PairRole
-from storage_model.protocol.hello_frames import (
-    Hello,
-)
+from storage_model.protocol.hello_frames import Hello
 from storage_model.site_names import SiteNames
 from storage_model.volume import VolumeError
 from target.array.peer_pairs import PeerPairs
@@ -45,12 +43,11 @@ class PeerAdmission:
         """Return the array identity that the peer must present when it connects, or None if any is acceptable.
 
         While any pair exists or has a state change in doubt, only the array that it was created with is accepted.
-        The stored identity is "" if that array is known, but is about to get a new one.
         """
         if self._replacement.is_in_progress:
             return _NO_ARRAY
         paired = any(replica.role is not PairRole.SMPL or replica.is_in_doubt for replica in self._pairs.replicas)
-        return (self.identity or None) if paired or self._pairs.offline else None
+        return self.identity if paired or self._pairs.offline else None
 
     def add_history(self, hello: Hello) -> Hello:
         """Return ``hello`` with the stored facts from which the peer decides whether to accept this array."""

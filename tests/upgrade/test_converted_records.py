@@ -7,6 +7,7 @@ from contextlib import closing, contextmanager
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import Owner
 from storage_model.pair.states import FenceLevel, PairState, Side
+from storage_model.protocol.hello_frames import ANY_BLANK_ARRAY
 from storage_model.reservations.persistent import PersistentReservation, Registration, ReservationType
 from storage_model.reservations.replicated import ReservationEffects, ReservationProposal, ReservationUpdate
 from storage_model.snapshot import RestoreIntent
@@ -125,3 +126,8 @@ def test_samples_that_hosts_could_overwrite_are_dropped(tmp_path):
 def test_backup_of_a_site_converts_to_the_same_identity_as_the_site(tmp_path):
     with converted("2026-12-29", tmp_path / "site") as site, converted("2026-12-29", tmp_path / "backup") as backup:
         assert site.identity == backup.identity
+
+
+def test_site_that_awaits_a_replacement_still_accepts_only_a_blank_array(tmp_path):
+    with converted("2026-12-25", tmp_path, ("UPDATE peer SET identity = ?", ANY_BLANK_ARRAY)) as store:
+        assert store.load_peer_identity("30096") == ANY_BLANK_ARRAY

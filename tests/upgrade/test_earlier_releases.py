@@ -1,6 +1,7 @@
 """This version opens, in one step, the sample installation that each earlier release has written."""
 
 import asyncio
+import shutil
 
 import pytest
 
@@ -74,6 +75,21 @@ async def test_hand_written_sites_keep_their_data_and_resync_a_pair_that_differs
     assert await sites.observe(berlin, LOCAL) == expected.volumes["berlin"][LOCAL]
 
 
+async def test_empty_state_directory_does_not_pass_for_the_peer_with_its_new_identity(sites):
+    berlin, paris = sites.both
+    view = unpack_hand_written(sites, "2026-12-25").volumes["paris"][ACTIVE_ACTIVE]
+    real = paris.state.rename(sites.directory / "unmounted")
+    for site in sites.both:
+        await site.start()
+    await wait_until(lambda: "its state directory was lost or replaced" in berlin.log, what="the refusal")
+    await paris.stop()
+
+    shutil.rmtree(paris.state)
+    real.rename(paris.state)
+    await paris.start()
+    assert (await sites.observe(paris, ACTIVE_ACTIVE)).regions == view.regions
+
+
 @pytest.mark.parametrize("release", ["2026-12-26", "2026-12-29"])
 async def test_loser_of_a_takeover_does_not_serve_under_its_new_identity(sites, release):
     """paris had the P-VOL when it was killed. The verdict at the witness is under the keys of the old identities."""
@@ -83,6 +99,7 @@ async def test_loser_of_a_takeover_does_not_serve_under_its_new_identity(sites, 
 
     await berlin.start()
     assert await sites.observe(berlin, ACTIVE_ACTIVE) == view  # the winner needs no peer
+    assert "replacement" not in (await berlin.cli("health")).output
     await berlin.stop()
 
     await paris.start()

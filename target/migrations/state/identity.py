@@ -1,7 +1,7 @@
 """The part of the migration to format 7 that gives an array a signing key, and with it a new identity. [IO]
 
 The old identity was a random name, which the witness knows, so the key cannot be derived from it alone. A site can
-therefore not compute its peer's new identity, and accepts one at the next connection, as after a join.
+therefore not compute its peer's new identity, and takes it from the next array with pair records that connects.
 
 The keys of all records at the witness contain identities, so the array enrols there again, which needs that
 connection. A site that has lost a tiebreak therefore cannot win it again. The winner has the result in its pair
@@ -18,7 +18,7 @@ _SECRET_BYTES = 16
 _TABLES = """
 DROP TABLE array;
 CREATE TABLE array (serial TEXT PRIMARY KEY, secret BLOB NOT NULL, generation INTEGER NOT NULL DEFAULT 0) STRICT;
-UPDATE peer SET identity = '';
+UPDATE peer SET identity = 'paired' WHERE identity != '';  -- ANY_PAIRED_ARRAY, unless it is being replaced
 DELETE FROM witness_generation;
 """
 
