@@ -14,6 +14,7 @@ import pytest
 
 from storage_model.errors import UserError
 from target.assembly.config_source import ConfigSource
+from target.management.setup.commands import issue_token
 from target.migrations.state import identity, journal, to_format_1
 from target.migrations.state.steps import STATE_CHAIN
 from target.state.metadata_store import MetadataStore
@@ -184,12 +185,14 @@ def test_directory_of_a_running_array_is_not_converted(tmp_path):
     assert not is_current(tmp_path / "berlin")
 
 
-def test_init_leaves_the_conversion_to_the_start(tmp_path):
-    unpack_site("0.2.0", tmp_path)
+def test_init_and_site_token_leave_the_conversion_to_the_start(tmp_path):
+    unpack_site("2026-12-29", tmp_path)
     before = read_files(tmp_path)
 
     with pytest.raises(UserError, match="nothing was changed; first start its array with this release"):
         ManagedSite(tmp_path, "berlin").init()
+    with pytest.raises(UserError, match="written by an earlier release"):
+        issue_token(tmp_path / "berlin")
     assert read_files(tmp_path) == before
 
 

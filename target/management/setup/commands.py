@@ -35,6 +35,7 @@ from target.management.setup.site_directory import (
     name_target,
 )
 from target.replication.link.tls import generate_certificate
+from target.state.stored_format import check_is_current
 
 ARRAY_JOIN_TIMEOUT_SECONDS = 60.0
 _POLL_SECONDS = 0.1
@@ -237,6 +238,7 @@ def _set_witness(site: PlannedSite, witness: WitnessSettings) -> None:
 
 def issue_token(state_dir: Path) -> JsonObject:
     """Issue a token for the second site. Earlier tokens stay valid until one is used. Raises UserError."""
+    check_is_current(state_dir)
     directory = SiteDirectory(state_dir)
     setup = directory.load_record().setup
     if setup is not None and setup.peer is not None:
