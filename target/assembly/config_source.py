@@ -83,7 +83,8 @@ class ConfigSource:
 
         with plan_conversion(Path(state_dir), partial(self._describe_written, file, state_dir)) as conversion:
             files = SiteFiles(Path(state_dir), conversion)
-            file = self.read_file(conversion)
+            if not self.config_file:  # the conversion may have created the directory's own file
+                file = self.read_file(conversion)
             yield self._build(self._load_sources(file, files), files), conversion
 
     def build(self, sources: Sources | None = None) -> ArrayConfig:

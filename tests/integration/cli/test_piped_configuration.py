@@ -7,12 +7,18 @@ import pytest
 from target.assembly.config_source import ConfigSource
 
 
+def check(source):
+    with source.preview() as (config, _):
+        return config
+
+
+@pytest.mark.parametrize("read", [ConfigSource.prepare, check])
 @pytest.mark.parametrize("has_state", [False, True])
-def test_start_reads_the_configuration_once(tmp_path, has_state):
+def test_start_and_check_read_the_configuration_once(tmp_path, has_state, read):
     state = f'state_dir = "{tmp_path}/state"' if has_state else ""
     reader, writer = os.pipe()
     with open(writer, "w") as pipe:
         pipe.write(f'[array]\n{state}\n[[volumes]]\nname = "db"\nsize = "8M"\n')
     with open(reader):
-        config = ConfigSource(config_file=f"/dev/fd/{reader}").prepare()
+        config = read(ConfigSource(config_file=f"/dev/fd/{reader}"))
     assert [volume.name for volume in config.volumes] == ["db"]
