@@ -113,7 +113,7 @@ def _parse_url(url: str, where: Callable[[str], str]) -> tuple[bool, str | None,
         parts = urlsplit(url)
         host = parts.hostname or ""
         port = parts.port
-        is_valid = parts.scheme in _DEFAULT_PORTS and is_host(host) and host.isprintable()
+        is_valid = parts.scheme in _DEFAULT_PORTS and is_host(host)
     except ValueError:
         raise invalid_url from None
 

@@ -2,13 +2,14 @@
 
 import io
 import logging
+import tomllib
 
 import pytest
 from prometheus_client.core import GaugeMetricFamily
 
 from storage_model.errors import NotConfirmed, UserError
 from storage_model.process.service import _JournalFormatter, _OneLineFormatter
-from storage_model.quoting import quote
+from storage_model.quoting import escape_controls, quote
 from target.management.services.web.metrics import _render
 from target.runtime.output.blocks import BAD, Advice, Bar, Paragraph, Styled, Table, format_plain
 from target.runtime.output.streams import render
@@ -70,3 +71,10 @@ def test_path_that_is_not_utf_8_does_not_break_the_metrics():
     family = GaugeMetricFamily("free", "Free.", labels=["path"])
     family.add_metric(["/mnt/\udcff"], 1)
     assert rb'free{path="/mnt/\\udcff"} 1.0' in _render(family, family.samples)
+
+
+def test_escaped_toml_stays_valid_and_the_spaces_of_other_scripts_stay():
+    path = "a\xa0\u3000\u200c\x85\u202eb"
+    shown = escape_controls(f'file = "{path}"')
+    assert shown == 'file = "a\xa0\u3000\u200c\\u0085\\u202eb"'
+    assert tomllib.loads(shown) == {"file": path}
