@@ -4,17 +4,19 @@ import base64
 import hmac
 import re
 import struct
+from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from storage_model.errors import UserError
 from storage_model.options.text import decode_text
+from storage_model.quoting import escape_controls
 from storage_model.shell import format_command
 
 MIN_SECRET_BYTES = 12
 """96 bits. A shorter CHAP secret is too weak without IPsec (RFC 7143 §9.2.1)."""
 MAX_SECRET_BYTES = 255
-_BYTE_ORDER_MARKS = (b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")
+
 
 # The extended attribute system.posix_acl_access (linux/posix_acl_xattr.h): a version, then tag, permissions and ID.
 _ACL_HEADER = struct.pack("<I", 2)
@@ -70,16 +72,19 @@ class SecretSource:
 def decode_secret_file(data: bytes) -> bytes:
     """Return a secret file's content in UTF-8 if it is text with a byte order mark, and otherwise unchanged.
 
-    A binary secret can start like such a mark, and most pairs of bytes are a character in UTF-16. But they are almost
-    never all printable with an ASCII character among them, as a typed secret or its line ending has.
+    A binary secret can start like such a mark, but then has control characters or, since most pairs of bytes are a
+    character in UTF-16, unprintable ones or none of ASCII. A typed secret or its line ending has one.
     """
     try:
         text = decode_text(data)
     except UnicodeDecodeError:
         return data
-    has_mark = data.startswith(_BYTE_ORDER_MARKS)
-    is_typed = re.sub("[\t\n]", "", text).isprintable() and any(map(str.isascii, text))
-    return text.encode() if has_mark and is_typed else data
+    typed = re.sub("[\t\n]", "", text)
+    if data.startswith(BOM_UTF8):
+        is_text = escape_controls(typed) == typed
+    else:
+        is_text = data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) and typed.isprintable() and any(map(str.isascii, text))
+    return text.encode() if is_text else data
 
 
 def make_secret(data: bytes, where: str, what: str = "CHAP secret", minimum: int = MIN_SECRET_BYTES) -> Secret:

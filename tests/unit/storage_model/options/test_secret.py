@@ -8,7 +8,7 @@ import pytest
 from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.login import LoginParameters
 from storage_model.errors import UserError
-from storage_model.options.secret import Secret, check_secret_file, make_secret
+from storage_model.options.secret import Secret, check_secret_file, decode_secret_file, make_secret
 from target.iscsi.access import AccessRule
 from target.iscsi.chap import ChapAccount
 
@@ -75,3 +75,7 @@ def test_file_accessible_to_other_users_is_rejected(permissions: int) -> None:
 def test_private_file_is_accepted_only_if_it_is_regular() -> None:
     for permissions in (0o600, 0o400, 0o700):
         check_secret_file(permissions=permissions, path="file", where="key")
+
+
+def test_secret_without_an_ascii_character_loses_its_utf_8_mark():
+    assert decode_secret_file("\u043f\u0430\xa0\u0440".encode("utf-8-sig")) == "\u043f\u0430\xa0\u0440".encode()
