@@ -36,8 +36,14 @@ class ServedFiles:
     def check_file(self, volume: VolumeConfig, volumes: Iterable[VolumeConfig]) -> None:
         """Raise UserError if a volume's file was served before and is now missing, or seems swapped with another file.
 
+        So does a path that the metadata cannot store.
         Call this before opening the file. ``volumes`` lists all volumes of the array. Blocks.
         """
+        try:
+            self._key(volume).encode()
+        except UnicodeEncodeError:
+            raise UserError(f"volume file {volume.file}: its path is not valid UTF-8", fix="rename it") from None
+
         if volume.file is None or volume.size_bytes is None:  # a file is only created if a size is given
             return
 

@@ -76,3 +76,10 @@ async def test_file_may_grow_unless_volumes_appear_to_be_reordered(store: Metada
         match=r"a\.img: it has 1048576 bytes.* The file \S*/b\.img has the volume's size\. If volumes were reordered",
     ):
         files.check_file(larger, [larger, volume("b.img", MIB)])
+
+
+def test_path_that_the_metadata_cannot_store_is_refused_before_its_file_is_created(store, tmp_path):
+    files = ServedFiles(store, tmp_path / "\udcff")
+    files.check_file(volume("v.img"), [])  # it is stored relative to that directory
+    with pytest.raises(UserError, match="its path is not valid UTF-8"):
+        files.check_file(volume("\udcff.img"), [])
