@@ -26,7 +26,7 @@ def test_valid_url_is_parsed(text: str, expected: UnitUrl) -> None:
     "text", ["http://host/", "iscsi://", "iscsi://host/name/x", "iscsi://host:99999", "iscsi://[::1"]
 )
 def test_invalid_url_is_rejected(text: str) -> None:
-    with pytest.raises(UserError, match=r"^-a "):
+    with pytest.raises(UserError, match=r"^-a[ :]"):
         parse_unit_url(text, "-a")
 
 
