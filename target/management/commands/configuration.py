@@ -212,7 +212,7 @@ def _parse(texts: tuple[str, ...], default_port: int) -> tuple[Address, ...]:
     addresses = tuple(dict.fromkeys(parse_address(text, "--portal", default_port) for text in texts))
     if default_port and (address := next((each for each in addresses if not each.port), None)):
         fix = f"omit the port to keep {default_port}"
-        raise UserError(f"--portal {address}: hosts cannot connect to port 0", fix=fix)
+        raise UserError(f"--portal '{address}': hosts cannot connect to port 0", fix=fix)
     if not addresses:
         raise UserError("a portal group needs at least one address", fix="give one with --portal")
     return addresses
