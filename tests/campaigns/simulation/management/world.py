@@ -290,7 +290,8 @@ class World(Environment):
         database = connect(*args, **named)
         database.execute("PRAGMA synchronous = OFF")  # the model counts each transaction as durable
         database.set_authorizer(_ignore_synchronous)
-        self._current_site.databases[database] = 0
+        if PROCESS.get() is not None:  # otherwise pairvol init is checking the format of its directory
+            self._current_site.databases[database] = 0
         return database
 
     def _report_transactions(self) -> None:
