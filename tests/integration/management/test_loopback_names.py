@@ -96,6 +96,7 @@ async def test_health_reports_a_name_that_returns_to_loopback_while_the_site_run
         server.addresses = ["127.0.0.2"]
         with closing(await sockets.open(Purpose.PORTAL, Address(NAME, 0), asyncio.Protocol)) as portal:
             assert not list(list_unavailable_addresses(sockets, config))
+            await portal.try_bind()  # it waits for the lookup that health has started, which has the old address
 
             server.addresses = ["127.0.1.1"]
             await portal.try_bind()
