@@ -4,7 +4,6 @@ import base64
 import hmac
 import re
 import struct
-from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
@@ -16,7 +15,8 @@ from storage_model.shell import format_command
 MIN_SECRET_BYTES = 12
 """96 bits. A shorter CHAP secret is too weak without IPsec (RFC 7143 §9.2.1)."""
 MAX_SECRET_BYTES = 255
-
+_UTF_8_MARK = b"\xef\xbb\xbf"
+_UTF_16_MARKS = b"\xff\xfe", b"\xfe\xff"
 
 # The extended attribute system.posix_acl_access (linux/posix_acl_xattr.h): a version, then tag, permissions and ID.
 _ACL_HEADER = struct.pack("<I", 2)
@@ -80,10 +80,10 @@ def decode_secret_file(data: bytes) -> bytes:
     except UnicodeDecodeError:
         return data
     typed = re.sub("[\t\n]", "", text)
-    if data.startswith(BOM_UTF8):
+    if data.startswith(_UTF_8_MARK):
         is_text = escape_controls(typed) == typed
     else:
-        is_text = data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) and typed.isprintable() and any(map(str.isascii, text))
+        is_text = data.startswith(_UTF_16_MARKS) and typed.isprintable() and any(map(str.isascii, text))
     return text.encode() if is_text else data
 
 
