@@ -181,7 +181,7 @@ class FileVolume(Volume):
     @property
     def is_writing(self) -> bool:
         """True while a write is queued for another thread or runs there, even one that no coroutine awaits."""
-        return self._inline.is_writing or self._threads.is_writing
+        return bool(self._inline.is_writing or self._threads.changing_since or self._threads.durable_writes)
 
     @property
     def needs_first_flush(self) -> bool:

@@ -35,17 +35,12 @@ class ThreadedIo:
         self._handle = handle
         self._losses = losses
         self._on_written = on_written
-        self._changing_since: dict[Callable[[], None], float] = {}  # by write: when it was queued or started
-        self._durable_writes: set[Callable[[], None]] = set()  # queued or running
-
-    @property
-    def is_writing(self) -> bool:
-        """True while a write is queued for a thread or runs there, even one that no coroutine awaits."""
-        return bool(self._changing_since or self._durable_writes)
+        self.changing_since: dict[Callable[[], None], float] = {}  # by write: when it was queued or started
+        self.durable_writes: set[Callable[[], None]] = set()  # queued or running
 
     def has_write_older_than(self, seconds: float) -> bool:
         """Return True if a write that is not durable has been queued, or running, for longer."""
-        writes = self._changing_since.copy()
+        writes = self.changing_since.copy()
         return bool(writes) and monotonic() - min(writes.values()) > seconds
 
     async def modify(self, offset_bytes: int, length_bytes: int, work: Callable[[], None]) -> None:
@@ -54,11 +49,11 @@ class ThreadedIo:
         unflushed = self._losses.unflushed
         unflushed.record_write(offset_bytes, length_bytes)
         losses = unflushed.loss_count
-        self._changing_since[work] = monotonic()  # other volumes may occupy all threads of the disk
+        self.changing_since[work] = monotonic()  # other volumes may occupy all threads of the disk
         try:
             await self.run(partial(self._run_change, work), writes=True)
         except VolumeError:
-            self._changing_since.pop(work, None)  # it may not have reached a thread
+            self.changing_since.pop(work, None)  # it may not have reached a thread
             raise
         unflushed.end_write(offset_bytes, length_bytes, losses)
         if self._on_written is not None:
@@ -76,20 +71,20 @@ class ThreadedIo:
             try:
                 work()
             finally:
-                self._durable_writes.discard(work)  # here, because the thread outlasts an aborted command
+                self.durable_writes.discard(work)  # here, because the thread outlasts an aborted command
 
         self._handle.raise_if_dead()
         unflushed = self._losses.unflushed
         losses = unflushed.loss_count
         unflushed.awaited_durable.append((offset_bytes, length_bytes))
-        self._durable_writes.add(work)
+        self.durable_writes.add(work)
 
         try:
             await self.run(run_and_end, writes=True, threads=threads)
         except BaseException as error:
             unflushed.end_write(offset_bytes, length_bytes, losses)  # its data may be only in the page cache
             if isinstance(error, VolumeError):
-                self._durable_writes.discard(work)  # it may not have reached a thread
+                self.durable_writes.discard(work)  # it may not have reached a thread
             raise
         finally:
             self._losses.collect_errors()
@@ -120,8 +115,8 @@ class ThreadedIo:
 
     def _run_change(self, work: Callable[[], None]) -> None:
         """Run the write or unmap ``work``, and record its start time, from which a hang is detected."""
-        self._changing_since[work] = monotonic()
+        self.changing_since[work] = monotonic()
         try:
             work()
         finally:
-            del self._changing_since[work]
+            del self.changing_since[work]
