@@ -31,6 +31,8 @@ class Volume(ABC):
     """True if :meth:`write_atomic` may be called."""
     can_replace_key = False
     """True if :meth:`replace_key` may be called."""
+    needs_write_through = True
+    """False if the array gains nothing by adding ``fua`` to a host's write, as for a store in memory."""
 
     if TYPE_CHECKING:  # at run time, a property would keep a subclass from using a plain attribute
 
@@ -200,6 +202,7 @@ class VolumeFilter(Volume):
     def __init__(self, backing: Volume) -> None:
         self.backing = backing
         self.block_length = backing.block_length
+        self.needs_write_through = backing.needs_write_through
 
     @property
     def size_bytes(self) -> int:

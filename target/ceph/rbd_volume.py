@@ -23,6 +23,7 @@ class RbdVolume(NetworkVolume):
     """
 
     has_batch_io = has_atomic_writes = True
+    needs_write_through = False  # every write is durable
 
     def __init__(
         self, image: RbdImage, block_length: int, close: Callable[[], Awaitable[None]], *, is_shared: bool

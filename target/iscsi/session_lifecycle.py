@@ -6,6 +6,7 @@ from itertools import count
 from typing import Any, Generic, Protocol, TypeVar
 
 from storage_model.nexus import ITNexus, normalise_name
+from storage_model.options.address import peer_address
 from storage_model.standards.iscsi_pdu import LoginStatus
 from target.iscsi.connection import Connection, Phase
 from target.iscsi.events import (
@@ -22,6 +23,7 @@ class SessionConnection(Protocol):
     """The connection that carries a session. ``PortalConnection`` implements and documents it."""
 
     portal_group_tag: int
+    host: str
     closed: asyncio.Event
 
     @property
@@ -104,7 +106,9 @@ class SessionLifecycle(Generic[C]):
         self._logged_in_at = time.monotonic()
         portal.record_login(event.nexus, ends_open_session=ends_open_session)
         tsih = sessions.add(key, owner)
-        portal.scsi_target.nexus_established(event.nexus, connection.mask)
+        address = peer_address(owner.host)  # None on the admin socket
+        is_remote = address is not None and not address.is_loopback
+        portal.scsi_target.nexus_established(event.nexus, connection.mask, is_remote=is_remote)
         connection.accept_login(tsih)
         return True
 

@@ -69,7 +69,7 @@ class FastPathUnit:
         self.block_count = lu.block_count
         self.max_transfer_bytes = lu.max_transfer_bytes
         self.is_writable = is_writable
-        self.is_write_through = lu.is_write_through
+        self.is_write_through = lu.must_write_through(nexus)
         self.host_load = host_load
         self.io_stats = lu.io_stats
         self.can_read_now, self.can_write_now = (True, True) if lu.pair is None else lu.pair.local_access

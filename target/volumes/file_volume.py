@@ -87,6 +87,7 @@ class FileVolume(Volume):
         """The persistent ID of the backing store: 32 hexadecimal digits, independent of the path used to open it."""
         self.read_only = read_only
         self._is_thin = is_thin
+        self.needs_write_through = not file.is_in_memory
         self.has_atomic_writes = not file.is_device  # a device has no place for the log
 
         self._workers = WorkerThreads(_MAX_THREADS, "disk", file.disk_id)

@@ -29,6 +29,7 @@ class MemoryVolume(Volume):
     """
 
     has_atomic_writes = True
+    needs_write_through = False
 
     def __init__(self, size_bytes: int, block_length: int = 512) -> None:
         if CHUNK_BYTES % block_length or size_bytes % block_length or size_bytes <= 0:

@@ -46,6 +46,8 @@ class FakeDisk(MemoryVolume):
     If ``delay`` is given, it is awaited before and after each operation, and in the middle of an atomic write.
     """
 
+    needs_write_through = True
+
     def __init__(
         self, size_bytes: int, block_length: int = 512, *, delay: Callable[[], Awaitable[None]] | None = None
     ) -> None:

@@ -39,6 +39,7 @@ class WriteCache(VolumeFilter):
         super().__init__(volume)
         self.has_atomic_writes = volume.has_atomic_writes
         self.can_replace_key = volume.can_replace_key
+        self.needs_write_through = False  # a test wants to see which writes its initiator leaves unflushed
         self._writes: deque[_Write] = deque()
         self._used_bytes = 0
         self._lock = Lock()  # keeps the log in the order in which the writes took effect

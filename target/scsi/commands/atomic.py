@@ -138,7 +138,7 @@ async def orwrite(context: CommandContext) -> TaskOutcome:
         epoch = lu.pair_epoch
         held = await lu.range_lock.acquire_exclusive(lba, lba + len(data) // lu.block_length)
         try:
-            fua = bool(flags & FUA) or lu.is_write_through
+            fua = bool(flags & FUA) or lu.must_write_through(task.nexus)
             await _set_bits(lu, task, lba * lu.block_length, memoryview(data), epoch, fua=fua)
         finally:
             lu.range_lock.release(held)

@@ -90,7 +90,7 @@ async def write_blocks(
 
     Returns a GOOD outcome with ``transfer_length_bytes``, so that WRITE needs no additional coroutine.
     """
-    fua = fua or lu.is_write_through
+    fua = fua or lu.must_write_through(task.nexus)
     # A replicated write needs an exclusive lock in two cases: the peer has forwarded it and completes it as soon as the
     # mirrored data arrives there, or it may have to wait for the replication link.
     if data and lu.pair is not None and (is_awaited(lu, task) or _must_queue(lu, lu.pair, lba, len(data), fua=fua)):
@@ -188,7 +188,7 @@ async def write_bytes(
             block[: len(rest)] = rest
             check_same_epoch(lu, epoch)
             if not task.is_aborted:
-                await lu.volume.write(last_lba * block_length, block, fua=fua or lu.is_write_through)
+                await lu.volume.write(last_lba * block_length, block, fua=fua or lu.must_write_through(task.nexus))
         finally:
             lu.range_lock.release(held)
     return outcome
@@ -264,7 +264,7 @@ def write(context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
     direct = lu.direct_volume
     offset = lba * lu.block_length
     length = count * lu.block_length
-    fua = flags & FUA != 0 or lu.is_write_through
+    fua = flags & FUA != 0 or lu.must_write_through(context.task.nexus)
 
     if len(data) != length:  # a residual, so the data may end inside a block
         return write_bytes(lu, context.task, lba, get_data_out(context, length), length, fua=fua)
@@ -413,7 +413,7 @@ async def compare_and_write(context: CommandContext) -> TaskOutcome:
         if task.is_aborted:
             return TaskOutcome(ScsiStatus.BUSY)  # only the peer gets this status, for a command that it has forwarded
 
-        fua = bool(cdb[1] & FUA) or lu.is_write_through
+        fua = bool(cdb[1] & FUA) or lu.must_write_through(task.nexus)
         await write_once(lu, task, lba * lu.block_length, data[length : 2 * length], fua=fua)
     finally:
         lu.range_lock.release(held)

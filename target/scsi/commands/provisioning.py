@@ -85,7 +85,7 @@ async def _zero_blocks(lu: LogicalUnit, task: ScsiTask, lba: int, count: int, *,
     same_range = lu.zeroed_ranges.setdefault((lba, count), InflightLimit(1, 0))
     async with _admitted(lu, task, same_range, 0):
         await (_unmap_range if is_unmap else _write_zeros)(lu, task, start, end)
-        if lu.is_write_through and not task.is_aborted:
+        if lu.must_write_through(task.nexus) and not task.is_aborted:
             await lu.volume.flush()
 
 
