@@ -303,14 +303,15 @@ class FileExtents:
         end = offset_bytes + length_bytes
         while position < end and len(extents) < MAX_EXTENTS:
             # Data is rounded outwards, so a partly allocated block counts as mapped.
-            data_start = min(self._next_data(position), end)
-            data_start -= data_start % self._block_length
+            first_byte = min(self._next_data(position), end)
+            data_start = first_byte - first_byte % self._block_length
             if data_start > position:
                 extents.append(Extent(position, data_start - position, is_mapped=False))
                 position = data_start
                 continue
 
-            data_end = min(self._next_hole(position), end)
+            # The block may begin with a hole, and a concurrent unmap may have removed the data.
+            data_end = min(max(self._next_hole(first_byte), first_byte + 1), end)
             data_end = min(data_end + -data_end % self._block_length, end)
             if extents and extents[-1].is_mapped:  # the next data begins inside the block where the last ended
                 position = extents.pop().offset_bytes

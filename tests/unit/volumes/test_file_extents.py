@@ -71,3 +71,14 @@ def test_range_beyond_the_end_of_a_truncated_file_is_a_hole(tmp_path: Path) -> N
     extents = FileExtents(descriptor, 512).query(2 * PIECE, PIECE)
     assert extents == [Extent(2 * PIECE, PIECE, is_mapped=False)]
     os.close(descriptor)
+
+
+def test_block_whose_data_begins_after_a_hole_is_mapped(tmp_path: Path) -> None:
+    """The file system's blocks can be smaller than those of the volume."""
+    with (tmp_path / "volume.img").open("wb") as file:
+        file.truncate(SIZE)
+        for offset in (PIECE + PIECE // 2, 2 * PIECE + PIECE // 4):
+            os.pwrite(file.fileno(), bytes([1]) * 512, offset)
+        extents = FileExtents(file.fileno(), PIECE).query(0, SIZE)
+    expected = [(0, 1, False), (1, 2, True), (3, 5, False)]
+    assert extents == [Extent(first * PIECE, count * PIECE, mapped) for first, count, mapped in expected]
