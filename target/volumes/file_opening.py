@@ -19,6 +19,7 @@ from target.volumes.block_device import check_device, device_volume_id, is_block
 from target.volumes.file_system import is_open_for_writing
 from target.volumes.image_formats import SIGNATURE_BYTES, check_raw_header
 from target.volumes.path_errors import explain_open_error, explain_read_only_mode
+from target.volumes.qemu_locks import lock_against_qemu
 from target.volumes.volume_identity import ensure_volume_id, read_volume_id
 
 log = logging.getLogger("pairvol.array")
@@ -145,6 +146,8 @@ def lock_and_size(
     """
     status = os.fstat(descriptor)
     if stat.S_ISBLK(status.st_mode):
+        if should_lock:
+            lock_against_qemu(descriptor, path, read_only=read_only)
         return check_device(descriptor, path, size_bytes, block_length)
     if not stat.S_ISREG(status.st_mode):
         raise UserError(f"volume file {path}: not a regular file", fix="name a file or a block device")
@@ -158,6 +161,8 @@ def lock_and_size(
         raise UserError(
             f"volume file {path}: in use by another array, or by another volume of this one", fix="choose another file"
         ) from error
+    if should_lock:
+        lock_against_qemu(descriptor, path, read_only=read_only)
 
     current_bytes = os.fstat(descriptor).st_size  # again, because it may have changed before the lock
     with suppress(OSError):  # an unreadable file is still served, and its hosts get the read errors
