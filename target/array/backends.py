@@ -160,6 +160,20 @@ async def is_ceph_reachable(config: VolumeConfig, array: ArrayConfig) -> bool:
     return True
 
 
+async def check_image_settings(config: VolumeConfig, array: ArrayConfig) -> None:
+    """Raise UserError if a volume's RBD image has an unsafe setting. One that cannot be examined passes."""
+    from target.ceph.rbd_pool import RbdPool  # see import_deferred_modules
+
+    name = _name_image(config, array)
+    try:
+        problem = await asyncio.to_thread(RbdPool(name).find_unsafe_setting)
+    except UserError as error:
+        log.warning("%s; the settings of the image were not checked", error.problem)
+        return
+    if problem:
+        raise UserError(problem, fix="change the setting before you start the array")
+
+
 async def measure_backend(config: VolumeConfig, array: ArrayConfig) -> int:
     """Return the size in bytes of an existing file, device, NBD export or RBD image. Raises UserError."""
     if config.rbd is not None:

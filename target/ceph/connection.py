@@ -8,6 +8,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
 from storage_model.process.locations import is_confined
+from storage_model.shell import format_command
 from storage_model.volume import MediumFailure, VolumeError
 from target.volumes.network_volume import ServerLost, error_from_errno
 from target.volumes.system_modules import import_system_module
@@ -15,6 +16,7 @@ from target.volumes.system_modules import import_system_module
 MONITOR_TIMEOUT_SECONDS = 10
 REQUIRED_SETTINGS = {
     "rbd_cache": "false",  # with the cache, a write to a full cluster succeeds and is then lost
+    "rbd_persistent_cache_mode": "disabled",  # the write log has flushed writes that only this machine can read
     "rbd_blocklist_on_break_lock": "true",  # fences the previous lock holder
     "rbd_blocklist_expire_seconds": "0",  # with any other value, librbd 16 fails to break locks
     "rados_osd_op_timeout": "0",  # a write that has timed out could still be applied later
@@ -99,6 +101,16 @@ class CephConnection:
         """Return the volume ID of an open image. It differs from that of an earlier image with the same name."""
         key = f"{self._cluster.get_fsid()} {self._pool.get_pool_id()} {image.id()}"
         return hashlib.sha256(key.encode()).hexdigest()[:32]
+
+    def _find_unsafe_setting(self, image: Any) -> str:
+        """Return the problem and its fix if an open image or its pool overrides a required setting, or else ""."""
+        for setting in image.config_list():
+            key = setting["name"]
+            value = setting["value"]
+            if REQUIRED_SETTINGS.get(key, value) != value:
+                fix = format_command("rbd config image set {} {} {}", self.name.spec, key, REQUIRED_SETTINGS[key])
+                return f"{self.name}: {key} = {value} is unsafe; run {fix}"
+        return ""
 
     @contextmanager
     def _translate_errors(self, causes: Mapping[int, str]) -> Iterator[None]:

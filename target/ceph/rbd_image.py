@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, TypeVar
 from storage_model.pair.extents import Extents
 from storage_model.shell import format_command
 from storage_model.volume import MediumFailure, VolumeError
-from target.ceph.connection import REQUIRED_SETTINGS, CephConnection, ImageName, ImageUnusable, name_record_object
+from target.ceph.connection import CephConnection, ImageName, ImageUnusable, name_record_object
 from target.ceph.record import GatewayHeartbeat, GatewayRecord
 from target.migrations.ceph_record import convert_heartbeat
 from target.runtime.worker_threads import WorkerThreads
@@ -130,12 +130,8 @@ class RbdImage(CephConnection):
             command = format_command("rbd feature enable {} exclusive-lock", self.name.spec)
             raise ImageUnusable(f"{self.name}: exclusive-lock is off; run {command}")
 
-        for setting in self._image.config_list():
-            key = setting["name"]
-            value = setting["value"]
-            if REQUIRED_SETTINGS.get(key, value) != value:
-                fix = format_command("rbd config image set {} {} {}", self.name.spec, key, REQUIRED_SETTINGS[key])
-                raise ImageUnusable(f"{self.name}: {key} = {value} is unsafe; run {fix}")
+        if problem := self._find_unsafe_setting(self._image):
+            raise ImageUnusable(problem)
 
     def _call(
         self, threads: WorkerThreads, work: Callable[[], T], causes: Mapping[int, str] | None = None

@@ -36,6 +36,11 @@ class RbdPool(CephConnection):
             return True
         return False
 
+    def find_unsafe_setting(self) -> str:
+        """Return the problem with a setting of the image, or "". A gateway may have the image open."""
+        with self._connected(), self._rbd.Image(self._pool, self.name.image, read_only=True) as image:
+            return self._find_unsafe_setting(image)
+
     def create_image(self, size_bytes: int) -> str:
         """Create the image unless it exists, and return its volume ID."""
         rbd = self._rbd

@@ -135,6 +135,9 @@ async def test_unusable_image_gives_one_line_error_and_is_not_written(gateways: 
     assert f"was served with {64 << 20}" in refused()
     ceph.run("rbd", "config", "image", "set", gateways.image, "rbd_cache", "true")
     assert "rbd_cache = true is unsafe" in refused()
+    ceph.run("rbd", "config", "image", "remove", gateways.image, "rbd_cache")
+    ceph.run("rbd", "config", "image", "set", gateways.image, "rbd_persistent_cache_mode", "ssd")
+    assert "rbd_persistent_cache_mode = ssd is unsafe" in refused()
     assert ceph.run("rbd", "diff", gateways.image) == ""
 
 
