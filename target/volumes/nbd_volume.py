@@ -12,7 +12,7 @@ import os
 import socket
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -46,6 +46,8 @@ _MAX_REQUEST_BYTES = 32 << 20
 """The request size that a server must accept if it advertises no limit (NBD protocol, "Size constraints")."""
 _MAX_STATUS_BYTES = 1 << 31
 _RECONNECT_DELAY_SECONDS = 0.5
+_PROBE_TIMEOUT_SECONDS = 1.0
+_FLUSH_FIX = "turn flush on at the server (nbd-server: flush = true in the export's section), and restart the server"
 
 
 class NbdConnection:
@@ -64,9 +66,9 @@ class NbdConnection:
     def is_connected(self) -> bool:
         return self._socket is not None
 
-    async def connect(self) -> None:
+    async def connect(self, timeout_seconds: float | None = None) -> None:
         """Connect and complete the NBD handshake. Raises ServerLost."""
-        await asyncio.to_thread(self._handshake)
+        await asyncio.to_thread(self._handshake, timeout_seconds or CONNECT_TIMEOUT_SECONDS)
         self._socket = socket.socket(fileno=os.dup(self.handle.aio_get_fd()))
         if self._socket.family in (socket.AF_INET, socket.AF_INET6):
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -74,13 +76,13 @@ class NbdConnection:
                 self._socket.setsockopt(socket.IPPROTO_TCP, option, value)
         self._loop.add_reader(self._socket, self._on_socket_ready, self.handle.aio_notify_read)
 
-    def _handshake(self) -> None:
+    def _handshake(self, timeout_seconds: float) -> None:
         handle = self.handle
         try:
             handle.add_meta_context(self.nbd.CONTEXT_BASE_ALLOCATION)
             handle.set_uri_allow_local_file(True)  # for TLS keys; the URI comes from the operator and is trusted
             handle.aio_connect_uri(self.uri)
-            while handle.aio_is_connecting() and handle.poll(int(CONNECT_TIMEOUT_SECONDS * 1000)):
+            while handle.aio_is_connecting() and handle.poll(int(timeout_seconds * 1000)):
                 pass
         except self.nbd.Error as error:
             raise ServerLost(f"{self.uri}: {error.string.partition(': ')[2]}") from None
@@ -164,8 +166,10 @@ class _UngatedReader(Volume):
 class NbdVolume(NetworkVolume):
     """A ``Volume`` on an NBD export, created by :meth:`open`."""
 
-    def __init__(self, connection: NbdConnection, volume_id: str, block_length: int) -> None:
+    def __init__(self, connection: NbdConnection, volume_id: str, block_length: int, *, read_only: bool) -> None:
         super().__init__(connection.uri, volume_id, connection.handle.get_size(), block_length)
+        self._read_only = read_only
+        self._needs_first_flush = not read_only  # a killed array may have left writes in the server's cache
         self._use_connection(connection)
         self._unflushed: deque[_Write] = deque()
         self._unflushed_bytes = 0
@@ -192,7 +196,15 @@ class NbdVolume(NetworkVolume):
             connection.close()
             raise UserError(str(error), fix="check the URI, and that the NBD server is running") from None
 
-        return cls(connection, hashlib.sha256(f"{serial} {uri}".encode()).hexdigest()[:32], block_length)
+        if not read_only and (problem := _find_flush_problem(connection)):
+            connection.close()
+            raise UserError(problem, fix=_FLUSH_FIX)
+        volume_id = hashlib.sha256(f"{serial} {uri}".encode()).hexdigest()[:32]
+        return cls(connection, volume_id, block_length, read_only=read_only)
+
+    @property
+    def needs_first_flush(self) -> bool:
+        return self._needs_first_flush
 
     def _use_connection(self, connection: NbdConnection) -> None:
         handle = connection.handle
@@ -201,7 +213,6 @@ class NbdVolume(NetworkVolume):
         connection.on_disconnect = self.request_reconnect
         self.backing_bytes = handle.get_size() - handle.get_size() % self.block_length
         self._max_request_bytes = min(handle.get_block_size(nbd.SIZE_MAXIMUM) or _MAX_REQUEST_BYTES, _MAX_REQUEST_BYTES)
-        self._can_flush = handle.can_flush()
         self._can_zero = handle.can_zero()
         self._has_block_status = handle.can_meta_context(nbd.CONTEXT_BASE_ALLOCATION)
 
@@ -244,7 +255,7 @@ class NbdVolume(NetworkVolume):
         wanted = self._flushed_count + len(self._unflushed)
         deadline = self._deadline()
         async with self._flush_lock:
-            if self._flushed_count < wanted:
+            if self._flushed_count < wanted or self._needs_first_flush:
                 await self._request(self._submit_flush, deadline)
 
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
@@ -276,6 +287,7 @@ class NbdVolume(NetworkVolume):
 
     async def close(self) -> None:
         self.timeout_seconds = REQUEST_TIMEOUT_SECONDS
+        self._needs_first_flush = False  # the next open sends it, so a server that is down need not delay a stop
         try:
             await self.flush()
         except InTransition as error:
@@ -320,15 +332,14 @@ class NbdVolume(NetworkVolume):
         def on_flushed(error: VolumeError | None) -> None:
             if error is not None:
                 self.request_reconnect()  # a writeback error is reported only once, so replay all retained writes
+            else:
+                self._needs_first_flush = False
             while error is None and self._flushed_count < covered:
                 self._flushed_count += 1
                 self._unflushed_bytes -= _ENTRY_OVERHEAD_BYTES + len(self._unflushed.popleft().data)
             done(error)
 
-        if self._can_flush:
-            self._submit("aio_flush", (), on_flushed)
-        else:
-            on_flushed(None)
+        self._submit("aio_flush", (), on_flushed)
 
     async def _keep_connected(self) -> None:
         """Reconnect after each connection loss, and then let the held requests continue."""
@@ -359,6 +370,8 @@ class NbdVolume(NetworkVolume):
         self._connection = connection = NbdConnection(self._connection.nbd, self.name)
         await connection.connect()
         _check_export(connection, self.size_bytes, self.block_length)
+        if not self._read_only and (problem := _find_flush_problem(connection)):
+            raise MediumFailure(f"{problem}; {_FLUSH_FIX}")
         self._use_connection(connection)
         self.disconnected.clear()
 
@@ -377,3 +390,21 @@ def _check_export(connection: NbdConnection, size_bytes: int, block_length: int)
         raise MediumFailure(f"{connection.uri} has {size} bytes, fewer than the {size_bytes} of the volume")
     if block > block_length:
         raise MediumFailure(f"{connection.uri} has a minimum block size of {block} bytes; set block=4096")
+
+
+def _find_flush_problem(connection: NbdConnection) -> str:
+    if connection.handle.can_flush():
+        return ""
+    return f"{connection.uri} does not offer flush, so a power cut of its server would lose flushed writes"
+
+
+async def check_served_export(uri: str) -> None:
+    """Raise UserError if the export of a running array's writable volume has no flush.
+
+    A server that accepts only one client cannot be examined, and passes.
+    """
+    connection = NbdConnection(import_system_module("nbd", uri, "python3-libnbd"), uri)
+    with closing(connection), suppress(ServerLost):
+        await connection.connect(_PROBE_TIMEOUT_SECONDS)
+        if problem := _find_flush_problem(connection):
+            raise UserError(problem, fix=_FLUSH_FIX)

@@ -16,7 +16,7 @@ from storage_model.volume import InTransition, MediumFailure, SpaceExhausted
 from target.replication.data_path.holes import find_holes
 from target.testing.harness.processes import ChildProcess
 from target.testing.harness.waiting import wait_until
-from target.volumes.nbd_volume import MAX_UNFLUSHED_BYTES, NbdVolume
+from target.volumes.nbd_volume import MAX_UNFLUSHED_BYTES, NbdVolume, check_served_export
 from tests.support.array_process import running_array
 from tests.support.disk_user import GOOD, DiskUser
 from tests.support.hand_written_sites import HandWrittenSites
@@ -53,6 +53,9 @@ class Server:
     async def start_with_writeback_cache(self) -> None:
         """Start nbdkit with a write-back cache, which writes to the file only on a flush."""
         await self.start("nbdkit", "--filter=cache", "file", self.file, "cache=writeback")
+
+    async def start_without_flush(self) -> None:
+        await self.start("nbdkit", "eval", "get_size=echo 64M", "pread=head -c $3 /dev/zero", "pwrite=cat >/dev/null")
 
     async def kill(self) -> None:
         if self.process is not None:
@@ -177,6 +180,59 @@ async def test_missing_read_only_or_shrunken_export_is_rejected(
     await server.start("nbdkit", "memory", "1M")
     await wait_until(lambda: "fewer than the 67108864 of the volume" in caplog.text, what="the reason")
     assert volume.is_stalled
+    await volume.close()
+
+
+async def test_first_flush_saves_the_writes_of_a_killed_array(server: Server, tmp_path: Path) -> None:
+    await server.start_with_writeback_cache()
+    arguments = "--portal", "127.0.0.1:0", "--volume", f"nbd={server.uri}"
+    earlier = await server.volume()
+    await earlier.write(0, X)
+    assert not server.file.read_bytes().startswith(X)
+
+    async with running_array(tmp_path, *arguments) as array:
+        host = DiskUser(await array.connect())
+        assert await host.flush() == GOOD
+        assert server.file.read_bytes().startswith(X)
+        await host.session.logout()
+    await earlier.close()
+
+
+async def test_export_without_flush_is_served_only_write_protected(server: Server) -> None:
+    await server.start_without_flush()
+    for use in (server.volume, lambda: check_served_export(server.uri)):
+        with pytest.raises(UserError, match=r"does not offer flush.*flush = true"):
+            await use()
+
+    volume = await NbdVolume.open(server.uri, 512, "30095", read_only=True)
+    assert await volume.read(0, 512) == bytes(512)
+    await volume.flush()
+    await volume.close()
+
+
+async def test_export_that_returns_without_flush_is_not_used(server: Server, caplog: pytest.LogCaptureFixture) -> None:
+    await server.start_with_writeback_cache()
+    volume = await server.volume()
+    await volume.write(0, X)
+    await server.start_without_flush()
+    await wait_until(lambda: "does not offer flush" in caplog.text, what="the reason")
+    assert volume.is_stalled
+
+    await server.start_with_writeback_cache()
+    await volume.close()
+    assert server.file.read_bytes().startswith(X)
+
+
+@pytest.mark.parametrize("command", ["qemu-nbd -fraw", "nbdkit --filter=limit file"])
+async def test_check_of_a_server_with_one_client_passes_and_leaves_it_connected(server: Server, command: str) -> None:
+    await server.start(*command.split(), server.file)
+    volume = await server.volume()
+    await check_served_export(server.uri)
+    await volume.write(0, X, fua=True)
+    await volume.close()
+
+    volume = await server.volume()
+    assert await volume.read(0, len(X)) == X
     await volume.close()
 
 
