@@ -1,17 +1,32 @@
 """The logical unit of a served volume, as it is without a pair. [IO]"""
 
 import logging
-from functools import partial
+from dataclasses import dataclass
 
 from target.array.backends import Backend
 from target.array.unit_description import make_features, make_identity
 from target.array.volume_context import VolumeContext
 from target.configuration.volumes import VolumeConfig
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
+from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.snapshot_volume import SnapshotVolume
 from target.state.metadata_store import VolumeReservationStore
 
 log = logging.getLogger("pairvol.array")
+
+
+@dataclass(frozen=True)
+class _UnitSnapshots:
+    """The ``UnitSnapshots`` of the volume with the name ``volume``."""
+
+    snapshots: ArraySnapshots
+    volume: str
+
+    async def list_lasting(self) -> list[str]:
+        return await self.snapshots.list_lasting(self.volume)
+
+    async def erase(self) -> None:
+        await self.snapshots.erase(self.volume, "erased by SANITIZE")
 
 
 def make_unit_identity(context: VolumeContext, config: VolumeConfig, volume_id: str) -> UnitIdentity:
@@ -48,7 +63,7 @@ def make_unit(
         physical_block_length=config.physical_block_length,
         features=make_features(config),
         tuning=config.tuning,
-        erase_snapshots=partial(snapshots.erase, config.name, "erased by SANITIZE"),
+        snapshots=_UnitSnapshots(snapshots, config.name),
     )
 
     if config.device_profile is not None:

@@ -223,6 +223,10 @@ class RbdSnapshots:
             await self._record_loss([number], reason)
             await self.overlays.delete(number)
 
+    async def list_unrecorded(self) -> list[str]:
+        own = set(map(self._get_name, self._records))
+        return [name for name in await self._list_names() if name.startswith(NAME_PREFIX) and name not in own]
+
     async def erase_unrecorded(self) -> None:
         """Remove the snapshots that other gateways have made. The administrator's own snapshots remain."""
         for name in await self._list_names():

@@ -427,6 +427,12 @@ class ArraySnapshots:
         if records := self.table.list_records(volume=volume):
             await self.table.update([(each.number, volume) for each in records], partial(replace, is_suspect=True))
 
+    async def list_lasting(self, volume: str) -> list[str]:
+        """Return the names of a volume's manual and scheduled snapshots that have data, including other gateways'."""
+        unrecorded = await self.get_snapshots(volume).list_unrecorded() if volume in self.volumes else []
+        records = (each for each in self.table.list_records(volume=volume) if not each.kind.is_temporary)
+        return [each.name for each in records if each.is_usable or each.state is SnapshotState.CREATING] + unrecorded
+
     async def erase(self, volume: str, reason: str) -> None:
         """Invalidate all snapshots of an attached volume, and raise ``VolumeError`` unless their data is deleted."""
         if self.table.list_records(volume=volume):

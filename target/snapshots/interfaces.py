@@ -194,6 +194,10 @@ class VolumeSnapshots(Protocol):
         """Discard a snapshot at once, together with those that depend on it."""
         ...
 
+    async def list_unrecorded(self) -> list[str]:
+        """Return the names of the snapshots of the volume that other arrays have taken."""
+        ...
+
     async def erase_unrecorded(self) -> None:
         """Delete the snapshots of the volume that are not in this array's catalog, for a SANITIZE."""
         ...

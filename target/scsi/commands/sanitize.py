@@ -5,10 +5,11 @@ thin LU. Neither reaches old data that the file system or disk keeps elsewhere (
 CRYPTOGRAPHIC ERASE does, by replacing the key; it requires an encrypted volume.
 """
 
+import logging
 from asyncio import Event
 from collections.abc import Awaitable
 
-from storage_model.errors import CheckCondition
+from storage_model.errors import CheckCondition, list_names
 from storage_model.pair.states import PairRole, Refusal
 from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_sanitize import (
@@ -31,6 +32,8 @@ from target.scsi.unit.command_context import CommandContext, invalid_field
 from target.scsi.unit.logical_unit import LogicalUnit, PairCoordinator
 from target.scsi.unit.sanitize_state import EraseMethod, MediumOperation
 from target.scsi.unit.task import ScsiTask, TaskOutcome
+
+log = logging.getLogger("pairvol.scsi")
 
 
 async def overwrite(context: CommandContext) -> TaskOutcome:
@@ -128,9 +131,14 @@ async def _run_operation(
     if lu.pair is not None:
         _check_unpaired(lu.pair)
 
+    async def prepare() -> None:
+        if operation.is_sanitize:
+            await _check_no_snapshots(lu)  # only now, because ``lu.operation`` keeps new ones from being taken
+        await _wait_for_other_tasks(lu, task)
+
     background = BackgroundOperation(lu, operation)
     task.on_abort = background.wake_waiters
-    await _await_metadata_save(background.begin(_wait_for_other_tasks(lu, task)))
+    await _await_metadata_save(background.begin(prepare()))
 
     while not immediate and background.is_running and not task.is_aborted:
         await background.wait_for_progress()
@@ -139,6 +147,17 @@ async def _run_operation(
     if not immediate and background.is_stopped:  # another gateway continues the operation
         raise background.build_sense()
     return TaskOutcome(transfer_length_bytes=length)
+
+
+async def _check_no_snapshots(lu: LogicalUnit) -> None:
+    """Raise ``CheckCondition`` if the volume has snapshots, which a SANITIZE must erase, and a host must not."""
+    if lu.snapshots is not None and (names := await lu.snapshots.list_lasting()):
+        log.warning(
+            "LUN %d: SANITIZE refused: it would erase snapshots; first delete %s (see pairvol snapshot list)",
+            lu.lun,
+            list_names(names),
+        )
+        raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.COMMAND_SEQUENCE_ERROR)
 
 
 def _check_unpaired(pair: PairCoordinator) -> None:

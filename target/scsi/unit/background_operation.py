@@ -62,6 +62,18 @@ _ALLOWED_DURING_SANITIZE = _ALLOWED_DURING_FORMAT | {
 }
 
 
+class UnitSnapshots(Protocol):
+    """The snapshots of a logical unit, as a SANITIZE sees them. The coroutines raise ``VolumeError``."""
+
+    async def list_lasting(self) -> list[str]:
+        """Return the names of the snapshots that only an administrator or the retention may delete."""
+        ...
+
+    async def erase(self) -> None:
+        """Delete the data of all snapshots, including temporary ones and those whose deletion is unfinished."""
+        ...
+
+
 class ErasableUnit(Protocol):
     """The attributes of ``LogicalUnit`` that a background operation uses."""
 
@@ -71,7 +83,7 @@ class ErasableUnit(Protocol):
     operation: "BackgroundOperation | None"
     operation_store: OperationStore
     throttle: ThrottleFunction
-    erase_snapshots: Callable[[], Awaitable[None]] | None
+    snapshots: UnitSnapshots | None
 
 
 class BackgroundOperation:
@@ -218,8 +230,8 @@ class BackgroundOperation:
         """Erase the volume from the current position to the end of the last pass, with checkpoints for a restart."""
         lu = self._lu
         operation = self.operation
-        if operation.is_sanitize and lu.erase_snapshots is not None:
-            await lu.erase_snapshots()  # first, or the passes would copy the data to them
+        if operation.is_sanitize and lu.snapshots is not None:
+            await lu.snapshots.erase()  # first, or the passes would copy the data to them
         if operation.is_sanitize:
             await lu.volume.erase_atomic_journal()  # it may have a copy of written data
 

@@ -129,9 +129,8 @@ async def test_writable_export_survives_a_crash_and_is_discarded_by_the_unexport
     export = site.disk(BACKUP, 2)
     assert read_letters(export, 0, 2) == b"aa" and export.vpd_page(VpdPage.DEVICE_IDENTIFICATION)[:40] != identity[:40]
 
-    assert site.disk(APP, 0).send("SANITIZE/BLOCK ERASE").is_good
-    assert export.send("READ(10)").sense == NO_SUCH_LUN and not overlay.exists()
-    assert await site.list_findings() == ["snapshot_invalid"]
+    assert site.disk(APP, 0).send("SANITIZE/BLOCK ERASE").sense == "5/2C/00"
+    assert read_letters(export, 0, 2) == b"aa" and await site.list_findings() == []
 
 
 async def test_damaged_snapshot_ends_its_export(site: Site) -> None:

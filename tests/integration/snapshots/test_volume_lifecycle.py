@@ -15,7 +15,7 @@ from initiator_shim.named_commands import build_command
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.snapshot import PointRestore
+from storage_model.snapshot import PointRestore, SnapshotKind
 from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
@@ -308,12 +308,36 @@ async def start_sanitize(array: Array) -> None:
     await execute(array, build_command("SANITIZE/OVERWRITE", immed=True, write=data).cdb, data)
 
 
+async def take_temporary_snapshot(array: Array) -> int:
+    await array.units[0].volume.write(0, OLD)
+    number = await array.snapshots.create(["v"], "v", "image", SnapshotKind.RESYNC)
+    await array.units[0].volume.write(0, NEW)
+    return number
+
+
+@pytest.mark.parametrize("kind", [SnapshotKind.USER, SnapshotKind.SCHEDULED])
+async def test_sanitize_is_refused_until_the_snapshots_are_deleted(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, kind: SnapshotKind
+) -> None:
+    async with running(tmp_path) as array:
+        await array.units[0].volume.write(0, OLD)
+        number = await array.snapshots.create(["v"], "v", "monday", kind)
+        with pytest.raises(AssertionError):
+            await start_sanitize(array)
+        assert "SANITIZE refused: it would erase snapshots; first delete monday" in caplog.text
+        assert array.units[0].operation is None and await array.units[0].volume.read(0, len(OLD)) == OLD
+        assert list_states(array) == ["valid"]
+
+        await array.snapshots.delete(number)
+        await start_sanitize(array)
+
+
 @pytest.mark.parametrize("is_resumed", [False, True])
-async def test_sanitize_erases_snapshots_first(
+async def test_sanitize_erases_temporary_snapshots_first(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_resumed: bool
 ) -> None:
     async with running(tmp_path) as array:
-        await snapshot_and_overwrite(array)
+        await take_temporary_snapshot(array)
         monkeypatch.setattr(SideFileDirectory, "check_space", lambda *_: pytest.fail("the volume is being copied"))
         with monkeypatch.context() as patch:
             if is_resumed:
@@ -328,8 +352,8 @@ async def test_sanitize_erases_snapshots_first(
 
 async def test_no_snapshot_is_created_or_restored_during_a_sanitize(tmp_path: Path) -> None:
     async with running(tmp_path) as array:
-        number = await snapshot_and_overwrite(array)
-        array.units[0].erase_snapshots = asyncio.Future  # never ends
+        number = await take_temporary_snapshot(array)
+        array.snapshots.erase = lambda *_: asyncio.Future()  # never ends
         await start_sanitize(array)
         for attempt in (array.snapshots.create(["v"], "v", "another"), SnapshotRollback(array.snapshots).run(number)):
             with pytest.raises(UserError, match="volume v: a SANITIZE is in progress"):
@@ -341,7 +365,7 @@ async def test_sanitize_fails_if_a_side_file_cannot_be_deleted(tmp_path: Path, m
         raise OSError(30, "Read-only file system")
 
     async with running(tmp_path) as array:
-        await snapshot_and_overwrite(array)
+        await take_temporary_snapshot(array)
         monkeypatch.setattr(SideFileDirectory, "delete_now", refuse)
         await start_sanitize(array)
         operation = array.units[0].operation

@@ -47,10 +47,10 @@ def test_unusable_snapshot_is_rejected_without_a_restart(iscsi_array_factory: Ar
     other = iscsi_array_factory("1M")
     disk = array.device()
     deleted = array.snapshot()
-    erased = array.snapshot()
+    damaged = array.snapshot()
     deleted.delete()
-    assert disk.send("SANITIZE/BLOCK ERASE").is_good
-    for snapshot, message in ((deleted, "was deleted"), (erased, "is invalid"), (other.snapshot(), "same array")):
+    array.thread.run(array.array.snapshots.invalidate(array.array.config.volumes[0].name, "damaged"))
+    for snapshot, message in ((deleted, "was deleted"), (damaged, "is invalid"), (other.snapshot(), "same array")):
         with pytest.raises(UserError, match=message):
             array.restore(snapshot)
     assert disk.send("READ(10)").is_good

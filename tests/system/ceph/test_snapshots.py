@@ -178,7 +178,7 @@ async def test_paired_image_restores_its_resync_image_and_a_snapshot(gateways: G
         await arrays.stop()
 
 
-async def test_snapshot_of_a_shared_image_survives_a_failover_but_not_a_sanitize(
+async def test_snapshot_of_a_shared_image_survives_a_failover_and_a_sanitize(
     gateways: Gateways, tmp_path: Path
 ) -> None:
     state = tmp_path / "state"
@@ -200,6 +200,5 @@ async def test_snapshot_of_a_shared_image_survives_a_failover_but_not_a_sanitize
         return bytes((await backup.execute(lun, read_cdb(0, 8), b"", len(X))).data_in)
 
     assert await wait_until(read_export, within=SECONDS, what="the export") == X
-    assert await two.execute(build_command("SANITIZE/BLOCK ERASE").cdb) == GOOD
-    assert await list_rbd_snapshots(gateways) == [] and await read_export() == b""
-    assert "invalid" in await succeed(state, "snapshot", "list")
+    assert await two.execute(build_command("SANITIZE/BLOCK ERASE").cdb) != GOOD
+    assert len(await list_rbd_snapshots(gateways)) == 1 and await read_export() == X

@@ -258,6 +258,14 @@ async def test_array_without_a_state_directory_refuses_a_snapshot(site: Site) ->
         await site.create()
 
 
+async def test_snapshots_of_other_gateways_stand_in_the_way_of_a_sanitize(site: Site) -> None:
+    await site.create("image", SnapshotKind.RESYNC)
+    site.image.snapshots |= {"manual": b""}
+    assert await site.snapshots.list_lasting("disk") == []
+    site.image.snapshots |= {(other := "pairvol.other.20260101T000000.000Z"): b""}
+    assert await site.snapshots.list_lasting("disk") == [other]
+
+
 async def test_erase_removes_the_snapshots_of_all_gateways_and_reports_the_others(
     site: Site, caplog: pytest.LogCaptureFixture
 ) -> None:
