@@ -79,7 +79,7 @@ class DataState(Enum):
     RESTORING = auto()
     """A forced takeover is restoring the replica's resync image. Hosts cannot use the replica."""
     FAILED = auto()
-    """The disk has lost acknowledged writes."""
+    """The disk has lost acknowledged writes. Hosts cannot use a P-VOL in this state if the peer has those writes."""
     INCONSISTENT = auto()
     """The replica is the target of a copy that has not finished."""
     STALE = auto()
@@ -132,6 +132,8 @@ class ReplicaState:
 
     role: PairRole
     data: DataState
+    is_usable: bool
+    """False if the state of the data rules out all host I/O."""
     write: WriteMode
     read: ReadMode
     arbiter: Arbiter
@@ -162,6 +164,8 @@ def compute_replica_state(
     # A P-VOL wins by default if it may continue after a link loss without a tiebreak at the witness.
     wins_by_default = role is PairRole.P_VOL and not record.is_role_in_doubt and registers_to_win(record, serial) == ()
     arbiter = _arbiter(record)
+    data = _data_state(record, serial, role)
+    is_usable = _is_usable(data, record, serial, role)
 
     settings = record.settings or identity.settings
     has_auto_failover = identity.is_active_active or settings.has_auto_failover
@@ -177,12 +181,15 @@ def compute_replica_state(
     elif role is PairRole.P_VOL and is_copy_target(record, role):
         read = ReadMode.FETCH  # the regions that are not copied yet must come from the S-VOL
     else:
-        # A change in doubt or a failed disk may move the P-VOL to the peer.
-        read = ReadMode.RECHECK if record.prepared is not None or has_group_disk_fault else ReadMode.LOCAL
+        # A change in doubt or a failed disk may move the P-VOL to the peer, or end its service.
+        has_unrecorded_loss = has_lost_writes and record.state is PairState.PAIR
+        is_at_risk = record.prepared is not None or has_group_disk_fault or has_unrecorded_loss or not is_usable
+        read = ReadMode.RECHECK if is_at_risk else ReadMode.LOCAL
 
     return ReplicaState(
         role=role,
-        data=_data_state(record, serial, role),
+        data=data,
+        is_usable=is_usable,
         write=_write_mode(record, identity, role),
         read=read,
         arbiter=arbiter,
@@ -212,6 +219,17 @@ def _data_state(record: PairRecord, serial: str, role: PairRole) -> DataState:
     if role is PairRole.S_VOL and record.state not in MIRRORED_STATES:
         return DataState.UNKNOWN
     return DataState.UNKNOWN if record.awaits_handshake(serial) else DataState.UP_TO_DATE
+
+
+def _is_usable(data: DataState, record: PairRecord, serial: str, role: PairRole) -> bool:
+    """Return False if the replica at the array ``serial``, whose data is in the state ``data``, must serve no host.
+
+    A failed P-VOL continues only if the peer is no better, because it is incomplete or lacks later writes. A failed
+    S-VOL needs no rule here: it is suspended, and so serves nothing from its own disk.
+    """
+    if data is DataState.FAILED:
+        return not (role is PairRole.P_VOL and record.state is PairState.PSUE and record.can_hand_over(serial))
+    return data not in (DataState.QUARANTINED, DataState.RESTORING)
 
 
 def _write_mode(record: PairRecord, identity: PairIdentity, role: PairRole) -> WriteMode:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from storage_model.errors import CheckCondition
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import MIRRORED_STATES, PairRefused
-from storage_model.pair.replica_state import is_copy_target
+from storage_model.pair.replica_state import DataState, is_copy_target
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
 from storage_model.protocol.link_frames import PeerStatusFlag
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
@@ -44,6 +44,7 @@ class AccessCase(Enum):
     ROLE_IN_DOUBT = "P-VOL, while a role swap is in doubt"
     P_VOL_INCONSISTENT = "P-VOL in PSUE that has not fetched all regions from the S-VOL"
     P_VOL_YIELDING = "active_active P-VOL with a failed disk, until the S-VOL takes over"
+    P_VOL_FAILED = "P-VOL in PSUE whose disk has lost writes, while the S-VOL has all data"
     P_VOL_FENCE_LEVEL = "P-VOL in PSUE whose fence level blocks writes"
     S_VOL = "S-VOL in PAIR or PSUS"
     S_VOL_WRITABLE = "S-VOL in PSUS, split with -rw"
@@ -85,6 +86,7 @@ ACCESS_TABLE = {
     AccessCase.ROLE_IN_DOUBT: AccessVerdicts(Verdict.WAIT_FOR_LINK, Verdict.WAIT_FOR_LINK),
     AccessCase.P_VOL_INCONSISTENT: AccessVerdicts(Verdict.ALLOW_IF_IN_SYNC, Verdict.NO_DATA),
     AccessCase.P_VOL_YIELDING: AccessVerdicts(Verdict.IN_TRANSITION, Verdict.IN_TRANSITION),
+    AccessCase.P_VOL_FAILED: AccessVerdicts(Verdict.NEEDS_OPERATOR, Verdict.NEEDS_OPERATOR),
     AccessCase.P_VOL_FENCE_LEVEL: AccessVerdicts(Verdict.ALLOW, Verdict.RETRY_THEN_PROTECT),
     AccessCase.S_VOL: AccessVerdicts(Verdict.ALLOW, Verdict.READ_ONLY),
     AccessCase.S_VOL_WRITABLE: AccessVerdicts(Verdict.ALLOW, Verdict.ALLOW),
@@ -96,6 +98,11 @@ ACCESS_TABLE = {
     AccessCase.QUARANTINED: AccessVerdicts(Verdict.NEEDS_OPERATOR, Verdict.NEEDS_OPERATOR),
     AccessCase.RESTORING: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
 }
+_UNUSABLE_CASES = {
+    DataState.QUARANTINED: AccessCase.QUARANTINED,
+    DataState.RESTORING: AccessCase.RESTORING,
+    DataState.FAILED: AccessCase.P_VOL_FAILED,
+}
 _NOT_CURRENT = frozenset(
     case
     for case, rule in ACCESS_TABLE.items()
@@ -106,10 +113,8 @@ _NOT_CURRENT = frozenset(
 def classify_access(replica: Replica) -> AccessCase:
     """Return the access case of ``replica``. If several apply, the most restrictive one is returned."""
     # Conditions that block all I/O, in any role.
-    if replica.is_quarantined:
-        return AccessCase.QUARANTINED
-    if replica.record.is_restoring:
-        return AccessCase.RESTORING
+    if not replica.current.is_usable and (case := _classify_unusable(replica)):
+        return case
     if failover_state.awaits_handshake(replica):
         return AccessCase.RESTARTED
     if replica.is_fenced:
@@ -145,6 +150,16 @@ def classify_access(replica: Replica) -> AccessCase:
     return AccessCase.P_VOL_FENCE_LEVEL if blocks_writes else AccessCase.P_VOL
 
 
+def _classify_unusable(replica: Replica) -> AccessCase | None:
+    """Return the access case of a replica whose data is unusable, or None if it is fenced in any case."""
+    data = replica.current.data
+    if data is DataState.FAILED and replica.is_fenced:
+        return None
+    if data is DataState.FAILED and replica.group.is_yielding:
+        return AccessCase.P_VOL_YIELDING
+    return _UNUSABLE_CASES[data]
+
+
 def _classify_active_active_s_vol(replica: Replica) -> AccessCase:
     """Return the access case of an active/active S-VOL. Unless it can take over, it is only as usable as the P-VOL."""
     record = replica.record
@@ -178,6 +193,8 @@ def check_current(replica: Replica, access: MediumAccess) -> None:
         replica.identity.is_won_by_claim or (access is MediumAccess.NONE and replica.is_connected)
     ):
         return
+    if access is MediumAccess.NONE and case is AccessCase.P_VOL_FAILED:
+        return  # the reservations are not on that disk, so a cluster keeps its fencing and its quorum
 
     rule = ACCESS_TABLE[case]
     verdict = rule.writes if access is MediumAccess.WRITE else rule.reads

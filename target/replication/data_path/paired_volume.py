@@ -114,7 +114,10 @@ class PairedVolume(VolumeFilter):
         replica = self._replica
         if replica.is_active_active_s_vol:
             raise InTransition(f"the primary has moved to {replica.sites.peer}; the host must retry")
-        if replica.is_fenced or replica.group.is_yielding:
+        if replica.state is PairState.PAIR and replica.disk_health.has_lost_writes:
+            await local_disk.handle_disk_error(replica, MediumFailure("the disk has lost acknowledged writes"))
+            check_read(replica)
+        elif replica.is_fenced or replica.group.is_yielding or not replica.current.is_usable:
             check_read(replica)
 
         try:

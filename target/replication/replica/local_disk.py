@@ -54,8 +54,7 @@ async def handle_disk_error(replica: "Replica", error: VolumeError) -> None:
     if replica.disk_health.has_lost_writes:
         if replica.is_fetching:
             replica.dirty.invalidate_unflushed()  # the S-VOL still has these regions, so they are fetched again
-        if replica.can_read_by_lease:
-            replica.update_state()  # the disk may return old data, so it must not serve reads by lease
+        replica.update_state()  # the disk may return old data, so its reads must leave the fast path
         replica.disk_health.on_writes_lost(is_first_loss=serial not in replica.record.disk_failed)
         is_new_loss = await record_changes.save_lost_writes(replica, (serial,))
 

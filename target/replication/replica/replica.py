@@ -316,8 +316,7 @@ class Replica:
         """
 
         is_writable = self.forwards_writes or current.write in (WriteMode.LOCAL, WriteMode.MIRROR)
-        is_usable = not (self.is_quarantined or self.record.is_restoring)
-        self.allows_all_access = is_writable and is_usable and not self.identity.is_won_by_claim
+        self.allows_all_access = is_writable and current.is_usable and not self.identity.is_won_by_claim
         """True if the pair's state lets every host read and write, so that commands skip the access check."""
 
     def apply_record(self, record: PairRecord, fault: str = "") -> None:

@@ -6,6 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
+from storage_model.errors import CheckCondition
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_status import StatusFlag
@@ -370,6 +371,59 @@ async def lose_at_a(pair: LosingPair) -> None:
     pair.volumes["a"].bad = False
     await pair.quiet()
     assert pair.a.replica.record.disk_failed == (pair.a.serial,)
+
+
+@pytest.mark.parametrize("should_restart", [False, True])
+async def test_failed_p_vol_serves_nothing_until_it_is_resynced(pair: LosingPair, should_restart: bool) -> None:
+    await pair.mirror()
+    await lose_at_a(pair)
+    if should_restart:
+        await pair.a.crash()
+        pair.volumes["a"].clear_lost_writes()
+        await pair.a.start()
+        await pair.connect()
+
+    assert not pair.a.replica.allows_all_access
+    for command in pair.a.volume.read(7 * BLOCK, BLOCK), pair.a.volume.write(0, block("would outdate the peer")):
+        with pytest.raises((CheckCondition, NotReady)):
+            await command
+    assert not pair.a.replica.record.ahead
+
+    await pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL)
+    assert await pair.a.read(7) == "acknowledged"
+
+
+@pytest.mark.parametrize("bad", ["a", "b"])
+async def test_read_before_the_loss_is_recorded_does_not_return_old_data(pair: LosingPair, bad: str) -> None:
+    await pair.mirror()
+    assert await pair.a.write(7, "acknowledged")
+    pair.volumes[bad].bad = True
+    assert await outcome(pair.volumes[bad].flush()) is MediumFailure
+
+    site = pair.site(bad)
+    site.control.pair.on_writes_lost()
+    assert site.volume.read_now(7 * BLOCK, BLOCK) is None
+    with pytest.raises((CheckCondition, NotReady)):
+        await site.volume.read(7 * BLOCK, BLOCK)
+
+
+async def test_failed_p_vol_continues_if_the_s_vol_is_stale() -> None:
+    async with LosingPair(FenceLevel.NEVER) as pair:
+        await pair.mirror()
+        await pair.disconnect()
+        assert await pair.a.write(8, "only here")
+        await pair.a.volume.flush()
+        await lose_at_a(pair)
+        assert await pair.a.read(8) == "only here" and await pair.a.write(7, "again")
+
+
+async def test_forced_takeover_ends_the_outage_of_a_failed_p_vol_whose_peer_is_lost(pair: LosingPair) -> None:
+    await pair.mirror()
+    await lose_at_a(pair)
+    await pair.disconnect()
+    assert classify_access(pair.a.replica) is AccessCase.P_VOL_FAILED
+    await pair.a.do(PairVerb.TAKEOVER, force=True)
+    assert await pair.a.read(0) == ""
 
 
 @pytest.mark.parametrize("disconnected", [False, True])
