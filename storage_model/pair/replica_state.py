@@ -86,6 +86,8 @@ class DataState(Enum):
     """The peer has taken over, or has acknowledged writes that this replica lacks (DRBD: Outdated)."""
     UNKNOWN = auto()
     """The replica is a suspended S-VOL or is fenced. The peer may have newer data (DRBD: Consistent)."""
+    UNCHECKED = auto()
+    """The store was reopened, and may be older. Hosts wait until its last writes are compared with the peer's."""
     UP_TO_DATE = auto()
 
 
@@ -152,12 +154,18 @@ class ReplicaState:
 
 
 def compute_replica_state(
-    record: PairRecord, identity: PairIdentity, *, has_lost_writes: bool = False, has_group_disk_fault: bool = False
+    record: PairRecord,
+    identity: PairIdentity,
+    *,
+    has_lost_writes: bool = False,
+    has_group_disk_fault: bool = False,
+    is_unchecked: bool = False,
 ) -> ReplicaState:
     """Return the state of the replica at the array ``identity.serial``.
 
-    The keyword arguments are the two inputs that are not stored: whether the local volume currently reports lost
-    writes, and whether the disk of any P-VOL in the consistency group has failed. Both affect only the read mode.
+    The keyword arguments are the inputs that are not stored: whether the local volume currently reports lost writes,
+    whether the disk of any P-VOL in the consistency group has failed, and whether a reopened store is being checked.
+    The first two affect only the read mode.
     """
     serial = identity.serial
     role = record.committed.role_at(serial)
@@ -165,6 +173,8 @@ def compute_replica_state(
     wins_by_default = role is PairRole.P_VOL and not record.is_role_in_doubt and registers_to_win(record, serial) == ()
     arbiter = _arbiter(record)
     data = _data_state(record, serial, role)
+    if is_unchecked and (data is DataState.UP_TO_DATE or record.state is PairState.PAIR):
+        data = DataState.UNCHECKED  # a check that has failed lasts until the pair is suspended
     is_usable = _is_usable(data, record, serial, role)
 
     settings = record.settings or identity.settings
@@ -229,7 +239,7 @@ def _is_usable(data: DataState, record: PairRecord, serial: str, role: PairRole)
     """
     if data is DataState.FAILED:
         return not (role is PairRole.P_VOL and record.state is PairState.PSUE and record.can_hand_over(serial))
-    return data not in (DataState.QUARANTINED, DataState.RESTORING)
+    return data not in (DataState.QUARANTINED, DataState.RESTORING, DataState.UNCHECKED)
 
 
 def _write_mode(record: PairRecord, identity: PairIdentity, role: PairRole) -> WriteMode:

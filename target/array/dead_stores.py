@@ -7,6 +7,7 @@ The volume stays in service throughout, so its LU keeps its sessions and reserva
 2. The dead handles are closed. Otherwise a file system could not be unmounted, and a device would stay claimed.
 3. The path is examined as at a start. Only the volume's own store passes, and nothing is created.
 4. The store and its side files get their new handles together, so that no write bypasses a snapshot.
+5. A replica is compared with its peer before it serves hosts (``target.array.reopened_replica``).
 """
 
 import logging
@@ -14,8 +15,10 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import partial
+from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
+from storage_model.pair.states import PairRole
 from storage_model.volume import VolumeError
 from target.array.disk_usage import DiskUsage
 from target.array.served_volume import ServedVolume
@@ -26,6 +29,9 @@ from target.snapshots.snapshot_table import SnapshotTable
 from target.state.store_verdict import IdMatch
 from target.volumes.file_volume import FileVolume
 from target.volumes.store_access import StoreUnresponsive, access_store
+
+if TYPE_CHECKING:
+    from target.array.reopened_replica import ReopenedReplica
 
 log = logging.getLogger("pairvol.array")
 
@@ -98,6 +104,9 @@ class DeadStores:
                 if successors[file].size_bytes < file.size_bytes:
                     raise UserError(f"{file.path} has been truncated", fix="put the original back")
 
+            if (check := self._prepare_check(volume, store) if store in dead else None) is not None:
+                await check.doubt()
+
             # The next attempt is early enough for a volume that has changed meanwhile, or has a write in a thread.
             is_current = self._volumes.get(volume.name) is volume and {*_list_dead(volume)} == {*dead}
             if not is_current or any(file.is_writing for file in dead):
@@ -110,6 +119,17 @@ class DeadStores:
             if volume.side_files is not None:
                 volume.side_files.on_reopened(dead)
             log.warning("volume %s: reopened %s; I/O continues", volume.name, dead[0].path)
+            if check is not None:
+                check.start()
+
+    def _prepare_check(self, volume: ServedVolume, store: FileVolume) -> "ReopenedReplica | None":
+        """Return the check of a replica's reopened store, or None if the volume is not paired."""
+        if volume.control is None or volume.control.replica.role is PairRole.SMPL:
+            return None
+        from target.array.reopened_replica import ReopenedReplica  # see import_deferred_modules
+
+        verifications = self._make_identity(volume.config).storage.verifications
+        return ReopenedReplica(volume.control, verifications, list(store.unflushed.latest_at_loss))
 
     async def _open_store(self, volume: ServedVolume, store: FileVolume) -> FileVolume:
         """Open the path of ``store``, if it has the volume's own data. Raises UserError, VolumeError or OSError."""

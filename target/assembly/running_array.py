@@ -36,6 +36,7 @@ DEFERRED_MODULES = (
     "target.management.commands.other_site",
     "target.assembly.command_table",
     "target.array.backing_point",
+    "target.array.reopened_replica",
     "target.array.served_pair",
     "target.array.restore_pairs",
     "target.array.departure",

@@ -41,6 +41,11 @@ class Verifications:
         if not self.is_doubted(pair):
             await self.save(pair, replace(self.get(pair), doubted_at=time.time(), is_precaution=True))
 
+    async def soften_doubt(self, pair: str) -> None:
+        """Turn the effect of :meth:`doubt` into that of :meth:`request_verify`. Raises MediumFailure."""
+        if self.is_doubted(pair):
+            await self.save(pair, replace(self.get(pair), is_precaution=True))
+
     def is_doubted(self, pair: str) -> bool:
         """Return True if a resync to the local replica must cover all regions."""
         record = self.get(pair)

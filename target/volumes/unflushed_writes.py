@@ -100,6 +100,8 @@ class UnflushedWrites:
         self._earlier: deque[Range] = deque(maxlen=MAX_LATEST_WRITES)  # the last entries that have left ``recent``
         self._stale_count = 0  # how many entries at the start of ``recent`` a compaction has left out of order
 
+        self.latest_at_loss: deque[Range] = deque(maxlen=MAX_LATEST_WRITES)
+        """The last writes before the most recent loss, flushed or not, oldest first."""
         self.lost_ranges: list[Range] = []
         """The possibly lost ranges, sorted and disjoint. Read-only."""
         self.on_lost_changed: Callable[[list[Range]], None] = lambda ranges: None
@@ -202,6 +204,7 @@ class UnflushedWrites:
         self.add_lost([(offset, min(length, size_bytes - offset)) for offset, length in merged])
         self._flushing = {}
         self._start_write_set()
+        self.latest_at_loss.extend(self._earlier)
         self._earlier.clear()  # the page cache may return data that the disk lacks, which must not become a sample
         self.loss_count += 1
         self.on_loss()

@@ -55,6 +55,7 @@ class AccessCase(Enum):
     ISOLATED = "failover-ready replica, while its array cannot write to the state directory"
     QUARANTINED = "quarantined replica, or the active/active S-VOL of one"
     RESTORING = "replica whose resync image is being restored after a forced takeover"
+    UNCHECKED = "replica whose reopened store is being compared with the peer's"
 
 
 class Verdict(Enum):
@@ -65,6 +66,7 @@ class Verdict(Enum):
     NO_DATA = "NOT READY (2/04/00)"
     WAIT_FOR_LINK = "NOT READY (2/04/00) until the link returns"
     IN_TRANSITION = "NOT READY, ALUA transition (2/04/0A)"
+    RETRY = "NOT READY (2/04/0A) for at most 15 s"
     RETRY_THEN_PROTECT = "NOT READY (2/04/0A) for 20 s after a link loss, then DATA PROTECT (7/27/00)"
     RETRY_THEN_FAIL_PATH = "NOT READY (2/04/0A) for 20 s, then NOT READY, unavailable (2/04/0C)"
     USE_PEER_PATH = "NOT READY, standby (2/04/0B)"
@@ -97,16 +99,18 @@ ACCESS_TABLE = {
     AccessCase.ISOLATED: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
     AccessCase.QUARANTINED: AccessVerdicts(Verdict.NEEDS_OPERATOR, Verdict.NEEDS_OPERATOR),
     AccessCase.RESTORING: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
+    AccessCase.UNCHECKED: AccessVerdicts(Verdict.RETRY, Verdict.RETRY),
 }
 _UNUSABLE_CASES = {
     DataState.QUARANTINED: AccessCase.QUARANTINED,
     DataState.RESTORING: AccessCase.RESTORING,
     DataState.FAILED: AccessCase.P_VOL_FAILED,
+    DataState.UNCHECKED: AccessCase.UNCHECKED,
 }
 _NOT_CURRENT = frozenset(
     case
     for case, rule in ACCESS_TABLE.items()
-    if rule.reads in (Verdict.NO_DATA, Verdict.NEEDS_OPERATOR, Verdict.RETRY_THEN_FAIL_PATH)
+    if rule.reads in (Verdict.NO_DATA, Verdict.NEEDS_OPERATOR, Verdict.RETRY, Verdict.RETRY_THEN_FAIL_PATH)
 )
 
 
@@ -193,7 +197,7 @@ def check_current(replica: Replica, access: MediumAccess) -> None:
         replica.identity.is_won_by_claim or (access is MediumAccess.NONE and replica.is_connected)
     ):
         return
-    if access is MediumAccess.NONE and case is AccessCase.P_VOL_FAILED:
+    if access is MediumAccess.NONE and case in (AccessCase.P_VOL_FAILED, AccessCase.UNCHECKED):
         return  # the reservations are not on that disk, so a cluster keeps its fencing and its quorum
 
     rule = ACCESS_TABLE[case]
@@ -280,7 +284,7 @@ def unconfirmed_path_error(refused: PairRefused) -> CheckCondition | InTransitio
 
 
 def _is_readable(replica: Replica) -> bool:
-    return ACCESS_TABLE[classify_access(replica)].reads in (Verdict.ALLOW, Verdict.IN_TRANSITION)
+    return ACCESS_TABLE[classify_access(replica)].reads in (Verdict.ALLOW, Verdict.IN_TRANSITION, Verdict.RETRY)
 
 
 def write_rejection(replica: Replica) -> CheckCondition:
@@ -319,6 +323,10 @@ def _raise_in_transition(replica: Replica) -> None:
     raise InTransition(f"the local disk has failed, and {replica.sites.peer} is taking over")
 
 
+def _raise_unchecked(replica: Replica) -> None:
+    raise InTransition(f"the store was reopened, and is being compared with {replica.sites.peer}")
+
+
 def _raise_fence_level(replica: Replica) -> None:
     fence = replica.record.effective_fence.name.lower()
     if replica.peer.is_in_grace_period:
@@ -350,6 +358,7 @@ _VERDICT_HANDLERS: dict[Verdict, Callable[[Replica], None]] = {
     Verdict.NO_DATA: _raise_no_data,
     Verdict.WAIT_FOR_LINK: _raise_wait_for_link,
     Verdict.IN_TRANSITION: _raise_in_transition,
+    Verdict.RETRY: _raise_unchecked,
     Verdict.RETRY_THEN_PROTECT: _raise_fence_level,
     Verdict.RETRY_THEN_FAIL_PATH: _raise_restarted,
     Verdict.USE_PEER_PATH: _raise_use_peer_path,

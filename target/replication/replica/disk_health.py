@@ -40,6 +40,8 @@ class DiskHealth:
         """True from an error of a disk that cannot fail over, until a test shows that it can be a resync source."""
         self.is_repaired = False
         """True if hosts have rewritten and flushed all blocks that the disk lost since this process started."""
+        self.is_unchecked = False
+        """True while the last writes to a reopened store are compared with the peer's."""
         self._knows_all_losses = False
 
     @property
@@ -54,6 +56,9 @@ class DiskHealth:
     def clear_fault(self) -> None:
         """Record that the disk has recovered, or that the pair no longer depends on it."""
         self.has_fault = False
+
+    def set_unchecked(self, *, is_unchecked: bool) -> None:
+        self.is_unchecked = is_unchecked
 
     def require_probe(self) -> None:
         self.needs_probe = True

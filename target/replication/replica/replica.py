@@ -298,6 +298,7 @@ class Replica:
             self.identity,
             has_lost_writes=self.disk_health.has_lost_writes,
             has_group_disk_fault=self.group.has_disk_fault,
+            is_unchecked=self.disk_health.is_unchecked,
         )
         self.watched_disk.set_watched(current.has_auto_failover)
 

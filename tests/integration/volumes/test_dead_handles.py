@@ -30,6 +30,8 @@ OLD = b"o" * 4096
 NEW = b"n" * 4096
 FAR_LBA = 4096
 """A block in another snapshot region than block 0."""
+UNSAMPLED_LBAS = (2072, 6168)
+"""Blocks that were holes when the content samples were taken."""
 FLUSH = bytes([0x35, *bytes(9)])
 RESERVE = bytes([0x16, *bytes(5)])
 WRITE_ATOMIC = struct.pack(">BxQxxHxx", 0x9C, 0, 8)
@@ -103,6 +105,11 @@ async def read(session: IscsiSession, lba: int) -> bytes:
     result = await execute_with_ua_retry(session, 0, read_cdb(lba, 8), b"", len(OLD), TIMEOUT_SECONDS)
     assert result.status == 0
     return bytes(result.data_in)
+
+
+async def try_read(session: IscsiSession, lba: int) -> bytes | None:
+    result = await execute_with_ua_retry(session, 0, read_cdb(lba, 8), b"", len(OLD), TIMEOUT_SECONDS)
+    return None if result.status else bytes(result.data_in)
 
 
 async def fill(site: ManagedSite) -> IscsiSession:
@@ -266,10 +273,88 @@ async def test_primary_without_failover_recovers_by_the_advice(sites: ManagedSit
     overwrite(server.exported / "db.img", OLD + bytes(len(NEW)))
     await server.start()
     await until_reopened(berlin)
+    assert await try_read(session, 8) is None
 
     await follow_advice(berlin, "pair resync")
     await wait_for_health(berlin, is_healthy)
     assert (server.exported / "db.img").read_bytes().startswith(OLD + NEW)
+    assert await read(session, 8) == NEW
+
+
+async def add_replicated(sites: ManagedSites, server: FileServer, mode: str, creator: str) -> tuple[IscsiSession, Path]:
+    """Return a session with the site that has the P-VOL, and the file of berlin's replica at the file server."""
+    berlin = sites.berlin
+    assert (await berlin.cli("site", "set", "--store", str(server.path)))[0] == 0
+    await sites[creator].manage("volume add", name="db", size="4MiB", mode=mode)
+    await wait_for_health(berlin, is_healthy)
+    return await fill(sites[creator]), server.exported / (await berlin.list_files())["db"].relative_to(server.path)
+
+
+@pytest.mark.parametrize(
+    ("mode", "creator", "activity"),
+    [
+        ("active/passive", "berlin", "none"),
+        ("active/passive", "berlin", "read"),
+        ("active/passive", "berlin", "unflushed write"),
+        ("active/passive", "paris", "none"),
+        ("active/active", "berlin", "none"),
+        ("active/active", "paris", "none"),
+    ],
+)
+async def test_replica_that_returns_without_flushed_writes_never_serves_them_old(
+    sites: ManagedSites, server: FileServer, mode: str, creator: str, activity: str
+) -> None:
+    berlin = sites.berlin
+    session, file = await add_replicated(sites, server, mode, creator)
+    local = await berlin.admin_session()
+    older = file.read_bytes()
+    for lba in UNSAMPLED_LBAS:
+        assert await send(session, write_cdb(lba, 8), NEW) == 0
+    assert await send(session, FLUSH) == 0
+    if activity == "unflushed write":
+        assert await send(session, write_cdb(8, 8), NEW) == 0
+
+    await server.crash()
+    if activity == "read":
+        await try_read(session, FAR_LBA)
+    overwrite(file, older)
+    await server.start()
+
+    async def is_noticed() -> bool:
+        assert {await try_read(local, lba) for lba in UNSAMPLED_LBAS} <= {None, NEW}
+        return "has lost acknowledged writes" in berlin.log
+
+    await until_reopened(berlin)
+    await wait_until(is_noticed, within=30, what="the comparison")
+    if (mode, creator) == ("active/passive", "berlin"):
+        await follow_advice(berlin, "pair resync")
+    await wait_for_health(berlin, is_healthy, within=60)
+    assert all(file.read_bytes().startswith(NEW, lba * 512) for lba in UNSAMPLED_LBAS)
+    assert "Traceback" not in berlin.log
+
+
+@pytest.mark.parametrize(
+    ("mode", "creator", "should_read"),
+    [("active/passive", "berlin", False), ("active/passive", "berlin", True), ("active/active", "paris", False)],
+)
+async def test_replica_that_returns_intact_needs_no_command_and_is_verified(
+    sites: ManagedSites, server: FileServer, mode: str, creator: str, should_read: bool
+) -> None:
+    berlin = sites.berlin
+    session, _ = await add_replicated(sites, server, mode, creator)
+    assert await send(session, write_cdb(8, 8), NEW) == 0
+    assert await send(session, FLUSH) == 0
+
+    await server.crash()
+    if should_read:
+        await try_read(session, FAR_LBA)
+    await server.start()
+    await until_reopened(berlin)
+
+    await wait_until(lambda: "verification ended" in sites[creator].log, within=30, what="the verify")
+    await wait_for_health(berlin, is_healthy)
+    assert await read(await berlin.admin_session(), 8) == NEW
+    assert "lost acknowledged writes" not in berlin.log and "cannot compare" not in berlin.log
 
 
 @pytest.mark.parametrize("is_default_store", [False, True])
