@@ -12,7 +12,14 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.quoting import shorten
 from storage_model.shell import format_command
-from storage_model.snapshot import SnapshotExport, SnapshotExported, SnapshotKind, SnapshotRecord, SnapshotState
+from storage_model.snapshot import (
+    SnapshotExport,
+    SnapshotExported,
+    SnapshotKind,
+    SnapshotRecord,
+    SnapshotState,
+    describe_suspicion,
+)
 from storage_model.volume import VolumeError
 from target.api.commands.exports import (
     SNAPSHOT_EXPORT,
@@ -153,6 +160,7 @@ def _choose_exports(
         return {each.volume: each.export for each in records if each.export is not None}
 
     array.snapshots.table.require_state(first.number, SnapshotState.VALID)
+    _check_not_suspect(context, records)
     luns = array.volumes.exports.choose_luns(len(records), host, preferred)
     exports = {}
     for record, lun in zip(records, luns, strict=True):
@@ -161,6 +169,17 @@ def _choose_exports(
         is_read_only = is_writable is False or is_read_only_host
         exports[record.volume] = SnapshotExport(host, lun, generate_volume_id(), 0 if is_read_only else quota)
     return exports
+
+
+def _check_not_suspect(context: Context, records: Sequence[SnapshotRecord]) -> None:
+    """Raise UserError if another program may have written data that the snapshot shares with its volumes."""
+    if suspicion := describe_suspicion(records):
+        volumes = [each.volume for each in records if each.is_suspect]
+        commands = " and ".join(format_command("pairvol volume accept {} --same-data", each) for each in volumes)
+        raise UserError(
+            f"snapshot {records[0].name} may have wrong data, because {suspicion}",
+            fix=f"if nothing has changed the data while the array was stopped, run at {context.site}: {commands}",
+        )
 
 
 def _find_host(context: Context, text: str) -> str:

@@ -5,6 +5,7 @@ import gzip
 import os
 import shutil
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -221,6 +222,29 @@ async def test_file_that_another_program_writes_is_refused(tmp_path: Path) -> No
             await reload_array(array, make_config(tmp_path, FILE + OTHER))
         with (tmp_path / "other.img").open("rb"):
             await reload_array(array, make_config(tmp_path, FILE + OTHER))
+
+
+@pytest.mark.slow
+async def test_snapshot_of_a_touched_file_is_exported_only_after_acceptance(tmp_path: Path) -> None:
+    state = tmp_path / "state"
+    arguments = "--portal", "127.0.0.1:0", "--state-dir", str(state), "--volume", "1MiB,name=v"
+    export = partial(manage, state, "snapshot export", name="v", host="iqn.2026-11.org.example:backup", force=True)
+    async with running_array(tmp_path, *arguments):
+        await manage(state, "snapshot create", name="v", snapshot="before")
+        wwid = (await manage(state, "volume accept", name="v"))["wwid"]
+    os.utime(state / "v.img", (1e9, 1e9))
+
+    async with running_array(tmp_path, *arguments):
+        result = await manage(state, "volume accept", name="v")  # without the option, it vouches for nothing
+        assert (result["problem"], result["wwid"]) == ("", wwid)
+        await manage(state, "snapshot create", name="v", snapshot="after")
+        assert (await export(snapshot="after"))["luns"]
+    async with running_array(tmp_path, *arguments):
+        with pytest.raises(UserError, match=r"may have wrong data.*pairvol volume accept v --same-data"):
+            await export(snapshot="before")
+        await manage(state, "volume accept", name="v", same_data=True)
+    async with running_array(tmp_path, *arguments):
+        assert (await export(snapshot="before"))["luns"]
 
 
 @pytest.mark.slow
