@@ -28,7 +28,7 @@ from target.array.restore import Restores
 from target.array.storage import Storage
 from target.array.verify_schedule import VerifySchedule
 from target.array.volumes import ServedVolumes
-from target.configuration.array_identity import default_iqn
+from target.configuration.array_identity import default_iqn, iqn_from_images
 from target.configuration.config import ArrayConfig
 from target.configuration.credentials import Secrets, load_configured_witness, load_secrets
 from target.configuration.portals import PortalGroupConfig, all_portal_groups
@@ -79,6 +79,7 @@ class Array:
         should_wait_for_ports: bool = True,
     ) -> None:
         serial = storage.metadata.serial
+        self._is_named_after_images = not (config.iqn or storage.is_durable)
         config = replace(config, serial=serial, iqn=config.iqn or default_iqn(serial))
         self.storage = storage
         self.secrets = secrets
@@ -240,6 +241,8 @@ class Array:
             if self.events is not None:
                 self.events.start()
             await self.volumes.start(self.peer)
+            if self._is_named_after_images:
+                self._name_after_images()
             if self.peer is not None:
                 await self.peer.prepare()
                 await self.peer.start()
@@ -268,6 +271,17 @@ class Array:
             addresses.append(self.config.setup.local_link_address)
         if self.storage.state_dir is not None and not await probe_addresses(addresses):
             self.sockets.has_address.clear()
+
+    def _name_after_images(self) -> None:
+        """Replace the default target name with one that depends on the stores, which have their WWIDs only once open.
+
+        A volume in memory has a new WWID at each start. Ceph gateways keep their names when an image is added.
+        """
+        images = [each for each in self.volumes.values() if each.backend.is_persistent and each.config.rbd is None]
+        iqn = iqn_from_images(self.config.serial, {each.config.lun: each.wwid for each in images})
+        self.volumes.set_config(replace(self.config, iqn=iqn))
+        self.server.target_iqn = iqn
+        self.portal.target = _describe_target(self.config)
 
     async def _listen(self) -> None:
         self.configure_portal_groups()

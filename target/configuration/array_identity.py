@@ -1,7 +1,7 @@
 """Default serial number and IQN for an array whose configuration has neither. [IO]"""
 
 import secrets
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from hashlib import sha256
 
 from storage_model.options.address import Address, format_address
@@ -25,13 +25,26 @@ def serial_from_portals(portals: Sequence[Address]) -> str:
     """
     if any(port == 0 for _, port in portals):
         return generate_serial()
-    location = " ".join((machine_identity(), *sorted(map(format_address, portals))))
-    return str(_MIN_SERIAL + int(sha256(location.encode()).hexdigest(), 16) % (9 * _MIN_SERIAL))
+    return _hash_to_digits(machine_identity(), *sorted(map(format_address, portals)))
+
+
+def _hash_to_digits(*words: str) -> str:
+    return str(_MIN_SERIAL + int(sha256(" ".join(words).encode()).hexdigest(), 16) % (9 * _MIN_SERIAL))
 
 
 def default_iqn(serial: str) -> str:
     """Return the default iSCSI target name of the array with this serial number."""
     return f"iqn.2026-11.org.pairvol:array-{serial}"
+
+
+def iqn_from_images(serial: str, wwids_by_lun: Mapping[int, str]) -> str:
+    """Return the default target name of an array that has no state directory, and serves stores with these WWIDs.
+
+    Such an array cannot remember which host has used which disk. A host logs in again by itself after a restart, and
+    would write its cache to whatever the LUN has then. With other images, the name differs, and so that login fails.
+    """
+    images = [f"{lun}={wwid}" for lun, wwid in sorted(wwids_by_lun.items())]
+    return default_iqn(_hash_to_digits(serial, *images) if images else serial)
 
 
 def choose_serial(config: ArrayConfig) -> str:

@@ -45,6 +45,25 @@ async def test_unnamed_array_keeps_its_iqn_on_the_same_portal(tmp_path: Path) ->
 
 
 @pytest.mark.slow
+async def test_unnamed_array_has_another_iqn_for_another_image_at_the_same_path(tmp_path: Path) -> None:
+    """A host would otherwise log in again, and write its cache of the first image to the second."""
+    portal = f"127.0.0.1:{free_port()}"
+    image = tmp_path / "disk.img"
+
+    async def serve(file: Path) -> str:
+        volumes = "--volume", f"1MiB,file={file}", "--volume", "1MiB"
+        async with running_array(tmp_path, "--portal", portal, *volumes) as array:
+            await (await array.connect()).logout()
+            return array.iqn
+
+    first = await serve(image)
+    moved = image.rename(tmp_path / "moved.img")
+    moved.touch()
+    assert await serve(image) != first
+    assert await serve(moved) == first
+
+
+@pytest.mark.slow
 async def test_state_directory_preserves_iqn_and_wwid(tmp_path: Path) -> None:
     arguments = (*ANY, "--volume", "1MiB", "--state-dir", str(tmp_path / "state"))
     first = await ArrayProcess(tmp_path, *arguments).start()
