@@ -36,13 +36,17 @@ class DiskUsage:
         return disks
 
     async def measure(self) -> None:
-        """Measure the space of each volume file, for :meth:`get_used_bytes`. A hung disk delays this only once."""
+        """Measure each volume file, and start the rescue of a deleted one. A hung disk delays this only once."""
         measured: dict[FileVolume, _Measurement] = {}
         for stores in self.group_files_by_disk().values():
             if files := [store for store in stores.values() if not store.is_device]:
                 with suppress(StoreUnresponsive):
                     measured |= await access_store(files[0].path, partial(_measure_files, files))
         self._files = measured
+
+        for name, volume in self._volumes.items():
+            if volume.rescue is not None and self.is_file_deleted(name):
+                volume.rescue.start()
 
     async def measure_new_volume(self, name: str) -> None:
         """Measure the file of one volume, unless :meth:`get_used_bytes` already has a value."""

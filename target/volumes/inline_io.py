@@ -203,6 +203,9 @@ class InlineIo:
                     self._write_done.set()
                 for offset, length in ranges:
                     self._unflushed.end_write(offset, length, losses)
+            if self._file.on_changed is not None:
+                for offset, length in ranges:
+                    self._file.note_change(offset, length)
             self.is_writing = False
 
         if self._on_written is not None:

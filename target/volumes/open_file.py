@@ -1,13 +1,17 @@
 """The open file or block device of a volume: its descriptor, its identity and its name. [IO]"""
 
 import os
+import re
 import stat
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from contextlib import suppress
 from pathlib import Path
 
 from target.volumes.file_opening import file_size
 from target.volumes.file_system import FileExtents, PageCache
+
+_SILLY_NAME = re.compile(r"\.nfs[0-9a-f]{24}")
+"""The name that an NFS client gives a deleted file until its last close."""
 
 
 class OpenFile:
@@ -44,6 +48,13 @@ class OpenFile:
         Those hold a lock that even a read with RWF_NOWAIT needs if it misses the cache, or starts the readahead.
         ``StalePages`` is a member too, while it has pages to evict, and so are a dead ``FileHandle`` and a read.
         """
+        self.on_changed: Callable[[int, int], None] | None = None
+        """Set only while a deleted file is being rescued."""
+
+    def note_change(self, offset_bytes: int, length_bytes: int) -> None:
+        """Report a change that has ended, even with an error, to :attr:`on_changed`. Thread-safe."""
+        if (on_changed := self.on_changed) is not None:
+            on_changed(offset_bytes, length_bytes)
 
     def adopt_identity(self, successor: "OpenFile") -> None:
         """Describe the file of ``successor``, to which the descriptor now refers."""
@@ -74,7 +85,9 @@ class OpenFile:
                 return False
 
         try:
-            return not os.fstat(self.descriptor).st_nlink
+            if not os.fstat(self.descriptor).st_nlink:
+                return True
+            return bool(_SILLY_NAME.fullmatch(Path(f"/proc/self/fd/{self.descriptor}").readlink().name))
         except OSError:
             return False
 

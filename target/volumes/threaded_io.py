@@ -51,7 +51,7 @@ class ThreadedIo:
         losses = unflushed.loss_count
         self.changing_since[work] = monotonic()  # other volumes may occupy all threads of the disk
         try:
-            await self.run(partial(self._run_change, work), writes=True)
+            await self.run(partial(self._run_change, offset_bytes, length_bytes, work), writes=True)
         except VolumeError:
             self.changing_since.pop(work, None)  # it may not have reached a thread
             raise
@@ -71,6 +71,7 @@ class ThreadedIo:
             try:
                 work()
             finally:
+                self._file.note_change(offset_bytes, length_bytes)
                 self.durable_writes.discard(work)  # here, because the thread outlasts an aborted command
 
         self._handle.raise_if_dead()
@@ -113,10 +114,11 @@ class ThreadedIo:
                 raise
             raise to_volume_error(error, self._file.path, writes=writes) from error
 
-    def _run_change(self, work: Callable[[], None]) -> None:
+    def _run_change(self, offset_bytes: int, length_bytes: int, work: Callable[[], None]) -> None:
         """Run the write or unmap ``work``, and record its start time, from which a hang is detected."""
         self.changing_since[work] = monotonic()
         try:
             work()
         finally:
+            self._file.note_change(offset_bytes, length_bytes)
             del self.changing_since[work]

@@ -353,7 +353,7 @@ def _report_dead_store(view: VolumeView, site: str, problem: str, *, is_paired: 
 
 def _report_deleted_file(view: VolumeView, site: str) -> Finding:
     text = f"the volume file at {site} was deleted while in use"
-    detail = f"stopping {site} would discard its data; {DELETED_FILE_FIX}"
+    detail = f"{site} copies its data to a new file, which a clean stop completes; {DELETED_FILE_FIX}"
     return view.report(Kind.FILE_DELETED, text, detail, site=site)
 
 
