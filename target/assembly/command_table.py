@@ -24,7 +24,7 @@ from target.management.commands import (
     volume_facts,
     witness,
 )
-from target.management.commands.volume import accept, add, add_stores, grow, move, pairing, remove
+from target.management.commands.volume import accept, add, add_stores, added_space, grow, move, pairing, remove
 from target.management.commands.volume import set as volume_set
 from target.management.execution import context
 from target.management.execution.context import CommandHandler, Handlers, Intent, Operation, Step
@@ -34,6 +34,7 @@ _MODULES = (
     accept,
     add,
     add_stores,
+    added_space,
     api_access,
     configuration,
     context,

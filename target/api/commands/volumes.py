@@ -125,10 +125,14 @@ class VolumeResult(VolumeSummary, frozen=True, kw_only=True):
 
 
 class VolumeGrowRequest(Request, frozen=True):
-    """The new total ``size``. By default, it is that of the backing stores."""
+    """The new total ``size``. By default, it is that of the backing stores.
+
+    With ``keep_data``, hosts get any data that the added space of a block device or an NBD export has.
+    """
 
     name: str
     size: str | None = None
+    keep_data: bool = False
 
 
 class VolumeGrowResult(Message, frozen=True):

@@ -92,6 +92,7 @@ examples:
 
 _GROW_EPILOG = """\
 Enlarge a block device or an NBD export first, at both sites; SIZE is then optional.
+The command reads the added space there, and asks before it erases any data in it.
 Volumes cannot shrink.
 
 example:
@@ -329,6 +330,7 @@ def _format_list(result: VolumeListResult) -> Output:
 def _add_grow_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the volume")
     parser.add_argument("size", metavar="SIZE", nargs="?", help="new total size (default: that of the backing store)")
+    parser.add_argument("--keep-data", action="store_true", help="give hosts the data that the added space has")
 
 
 def _format_grown(result: VolumeGrowResult) -> str:

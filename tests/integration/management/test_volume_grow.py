@@ -28,7 +28,7 @@ from tests.support.hand_written_sites import (
     until_protected,
 )
 from tests.support.health_waits import has_text, is_healthy, wait_for_health
-from tests.support.loop_device import LOOP_BYTES, AttachLoop
+from tests.support.loop_device import LOOP_BYTES, AttachLoop, MakeDevice, memory_devices  # noqa: F401 - a fixture
 from tests.support.management import local_cli, manage
 from tests.support.pair_reload import write
 from tests.support.witness_process import WitnessProcess
@@ -132,8 +132,41 @@ async def test_pair_follows_its_enlarged_device_and_discards_old_content_of_the_
         with image.open("ab") as file:
             file.write(b"old!" * MIB)
         subprocess.run([require_tool("losetup"), "--set-capacity", device], check=True)
-        assert (await grow(a, "db", None))["size_bytes"] == await capacity(b) == 12 * MIB
+        with pytest.raises(UserError, match=rf"added space of {device} at .* is erased"):
+            await grow(a, "db", None)
+        grown = await manage(a.state, "volume grow", name="db", accept=[f"data:{device}"])
+        assert grown["size_bytes"] == await capacity(b) == 12 * MIB
         assert image.read_bytes() == a.file("db") == bytes(12 * MIB)
+
+
+@pytest.mark.parametrize("can_zero", [True, False])
+@pytest.mark.parametrize("choice", ["empty", "erase", "keep"])
+async def test_data_in_the_added_space_of_a_device_is_erased_or_kept_only_on_request(
+    tmp_path: Path, make_device: MakeDevice, choice: str, can_zero: bool
+) -> None:
+    device = make_device(160, can_zero=can_zero)
+    async with HandWrittenSites(tmp_path, []) as arrays:
+        a = arrays.a
+        await manage(a.state, "volume add", name="db", size="4M", file=str(device), mode="local")
+        await write(a, 0, 4 * MIB // BLOCK - 1, DATA)
+        earlier = bytes(BLOCK) if choice == "empty" else b"e" * BLOCK
+        with device.open("r+b", buffering=0) as file:
+            for offset in (71 * MIB + BLOCK, 150 * MIB - BLOCK, 150 * MIB):
+                os.pwrite(file.fileno(), earlier, offset)
+
+        options = {"erase": {"accept": [f"data:{device}"]}, "keep": {"keep_data": True}}.get(choice, {})
+        if options:
+            with pytest.raises(UserError, match=rf"use --keep-data instead.*--accept data:{device}"):
+                await grow(a, "db", "150M")
+            await manage(a.state, "volume grow", name="db", size="150M", dry_run=True, **options)
+            assert (await capacity(a), device.read_bytes().count(b"e")) == (4 * MIB, 3 * BLOCK)
+        await manage(a.state, "volume grow", name="db", size="150M", **options)
+
+        assert await capacity(a) == 150 * MIB
+        for offset in (71 * MIB + BLOCK, 150 * MIB - BLOCK):
+            assert (await a.read(0, offset // BLOCK, 1)).data_in == (earlier if choice == "keep" else bytes(BLOCK))
+        assert (await a.read(0, 4 * MIB // BLOCK - 1, 1)).data_in == DATA
+        assert device.read_bytes()[150 * MIB :].startswith(earlier)
 
 
 async def test_repeating_the_command_after_a_kill_completes_it(arrays: HandWrittenSites) -> None:

@@ -236,6 +236,23 @@ async def test_check_of_a_server_with_one_client_passes_and_leaves_it_connected(
     await volume.close()
 
 
+async def test_growth_erases_earlier_data_of_an_export_after_a_confirmation(server: Server, tmp_path: Path) -> None:
+    server.file.write_bytes(X.ljust(1 << 20, b"\0"))
+    await server.start("nbdkit", "file", server.file)
+    async with HandWrittenSites(tmp_path, []) as arrays:
+        a = arrays.a
+        await manage(a.state, "volume add", name="db", nbd=server.uri, mode="local")
+        with server.file.open("r+b") as file:
+            os.pwrite(file.fileno(), Y, (3 << 20) - len(Y))
+        await server.start("nbdkit", "file", server.file)
+        assert (await a.read(0, 0, 8)).data_in == X
+
+        with pytest.raises(UserError, match=r"added space of nbd.* is erased"):
+            await manage(a.state, "volume grow", name="db")
+        assert (await manage(a.state, "volume grow", name="db", force=True))["size_bytes"] == 3 << 20
+        assert server.file.read_bytes() == X.ljust(3 << 20, b"\0")
+
+
 async def test_volume_add_serves_an_export_and_replicates_one(server: Server, tmp_path: Path) -> None:
     server.file.write_bytes(X.ljust(1 << 20, b"\0"))
     await server.start("nbdkit", "file", server.file)

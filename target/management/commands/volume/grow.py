@@ -7,6 +7,7 @@ the volume enlarges the pair alone, and the peer follows when it connects.
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 
 from storage_model.errors import UserError
 from storage_model.formats import Message, Request
@@ -14,11 +15,17 @@ from storage_model.options.sizes import check_whole_blocks, format_bytes, format
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import StatusFlag
 from target.api.commands.volumes import VOLUME_GROW, VolumeGrowRequest, VolumeGrowResult
-from target.api.plan import Plan
+from target.api.plan import Loss, LossKind, Plan
 from target.api.progress import Progress
 from target.api.site_facts import name_volume
 from target.configuration.pair_parameters import check_sizes
 from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
+from target.management.commands.volume.added_space import (
+    AddedSpace,
+    can_have_earlier_data,
+    erase_earlier_data,
+    find_earlier_data,
+)
 from target.management.commands.volume_facts import open_volume
 from target.management.execution.context import Context, Site, Wait, handles, step
 from target.management.execution.space import list_store_needs
@@ -51,6 +58,8 @@ class SizeFacts(Message, frozen=True):
     problem: str
     is_progressing: bool
     """True if the pair can grow, or will be able to when its running resync has ended."""
+    can_have_earlier_data: bool = False
+    """True if the added space needs a check. A site of 0.6.0 cannot make one."""
 
 
 class _SizeRequest(Request, frozen=True):
@@ -58,21 +67,53 @@ class _SizeRequest(Request, frozen=True):
     size_bytes: int = 0
 
 
+@dataclass(slots=True)
+class _Order:
+    """The requested growth. ``scans`` has the result of ``find_earlier_data`` by site and space."""
+
+    name: str
+    size_bytes: int | None
+    should_keep_data: bool
+    scans: dict[tuple[str, AddedSpace], AddedSpace | None] = field(default_factory=dict)
+
+
+class _ScanNeeded(Exception):
+    """The plan depends on the content of ``space`` at the site of ``facts``. Nothing has been changed."""
+
+    def __init__(self, facts: SizeFacts, space: AddedSpace) -> None:
+        self.facts = facts
+        self.space = space
+
+
 @handles(VOLUME_GROW)
 async def grow_volume(context: Context, request: VolumeGrowRequest) -> VolumeGrowResult:
     """Enlarge a volume to the given size, or else to the size of its backing stores."""
     wanted = None if request.size is None else parse_size(request.size, "size")
-    volume = _require_volume(context, _SizeRequest(request.name))
+    order = _Order(request.name, wanted, request.keep_data)
+    while True:
+        try:
+            return await _grow(context, order)
+        except _ScanNeeded as needed:
+            facts, space = needed.facts, needed.space
+
+        # The scan can take hours, so it runs while other commands are not locked out.
+        site: Site = context if facts.site == context.site else await context.reach_peer()
+        order.scans[facts.site, space] = await find_earlier_data(context, site, space, _name_store(facts))
+
+
+async def _grow(context: Context, order: _Order) -> VolumeGrowResult:
+    """Execute the command. Raises UserError or _ScanNeeded."""
+    volume = _require_volume(context, _SizeRequest(order.name))
     volume.require().check_is_managed("raise its size there or enlarge its store, and run pairvol config reload")
 
     if volume.origin is None:  # a local volume, which has no catalog entry
         absent_site = None
         async with context.this_site():
-            before, size_bytes = await _present_plan(context, [context], _SizeRequest(volume.name), wanted)
+            before, size_bytes = await _prepare(context, [context], _SizeRequest(volume.name), order)
             with context.job.protected():
                 await volume.grow(size_bytes)
     else:
-        before, absent_site = await _grow_replicated(context, volume, wanted)
+        before, absent_site = await _grow_replicated(context, volume, order)
 
     old_bytes = min(each.served_bytes for each in before)
     unit = context.array.units[volume.require().lun]
@@ -83,9 +124,7 @@ async def grow_volume(context: Context, request: VolumeGrowRequest) -> VolumeGro
     return VolumeGrowResult(volume.name, sites, old_bytes, new_bytes, is_changed, wwid, absent_site)
 
 
-async def _grow_replicated(
-    context: Context, volume: SiteVolume, wanted: int | None
-) -> tuple[list[SizeFacts], str | None]:
+async def _grow_replicated(context: Context, volume: SiteVolume, order: _Order) -> tuple[list[SizeFacts], str | None]:
     """Commit the new size to the shared catalog, so that each site enlarges its store, and wait until hosts see it.
 
     Return the sizes from before the growth, and the peer's name if it is not connected.
@@ -96,7 +135,7 @@ async def _grow_replicated(
         absent_site = change.absent_site
         if absent_site:
             _check_serves_alone(context, volume)
-        before, size_bytes = await _present_plan(context, change.sites, _SizeRequest(volume.name), wanted, absent_site)
+        before, size_bytes = await _prepare(context, change.sites, _SizeRequest(volume.name), order, absent_site)
 
         await _commit_size(change, volume.name, entry.settings.size_bytes, size_bytes)
         if absent_site and (control := volume.control) is not None:
@@ -119,19 +158,52 @@ def _check_serves_alone(context: Context, volume: SiteVolume) -> None:
         )
 
 
-async def _present_plan(
-    context: Context, sites: Sequence[Site], request: _SizeRequest, wanted: int | None, absent_site: str | None = None
+async def _prepare(
+    context: Context, sites: Sequence[Site], request: _SizeRequest, order: _Order, absent_site: str | None = None
 ) -> tuple[list[SizeFacts], int]:
-    """Check all sites and present the plan. Return their facts, and the new size."""
+    """Check all sites, present the plan, and erase earlier data. Return the facts of the sites, and the new size."""
     facts = [await site.run(measure, request) for site in sites]
-    size_bytes = _choose_size(facts, wanted)
+    size_bytes = _choose_size(facts, order.size_bytes)
     plan = Plan()
     for site in sites:
         plan += await site.run(plan_growth, _SizeRequest(request.name, size_bytes))
     if absent_site and size_bytes > facts[0].served_bytes:
         plan += Plan((f"grow volume {facts[0].name} at {absent_site} when it connects, before its resync",))
-    await context.present(plan)
+
+    # Both sites are checked, because a failover can still change the one whose added space the pair copies.
+    seen_bytes = max(each.served_bytes for each in facts)
+    erasures = [
+        (site, space, each)
+        for site, each in zip(sites, facts, strict=True)
+        if (space := _get_earlier_data(order, each, max(seen_bytes, each.volume_bytes), size_bytes))
+    ]
+    await context.present(plan + Plan(losses=tuple(_describe_erasure(each) for *_, each in erasures)))
+
+    for site, space, each in erasures:
+        await erase_earlier_data(context, site, space, _name_store(each))
     return facts, size_bytes
+
+
+def _get_earlier_data(order: _Order, facts: SizeFacts, start: int, end: int) -> AddedSpace | None:
+    """Return the part of the bytes from ``start`` to ``end`` that needs an erasure at a site. Raises _ScanNeeded."""
+    if order.should_keep_data or not facts.can_have_earlier_data or start >= end:
+        return None
+    space = AddedSpace(facts.name, start, end)
+    if (facts.site, space) not in order.scans:
+        raise _ScanNeeded(facts, space)
+    return order.scans[facts.site, space]
+
+
+def _name_store(facts: SizeFacts) -> str:
+    return f"{facts.location} at {facts.site}"
+
+
+def _describe_erasure(facts: SizeFacts) -> Loss:
+    text = (
+        f"the data in the added space of {_name_store(facts)} is erased (if it is the volume's own, as after the"
+        " restore of an older state directory, use --keep-data instead)"
+    )
+    return Loss(LossKind.DATA, facts.location, text)
 
 
 async def _commit_size(change: CatalogChange, name: str, old_bytes: int, size_bytes: int) -> None:
@@ -225,6 +297,7 @@ async def measure(context: Context, request: _SizeRequest) -> SizeFacts:
         copied_bytes=0 if control is None else control.growth.copied_to,
         problem="" if control is None else control.growth.problem,
         is_progressing=control is not None and (control.growth.is_possible or control.replica.state is PairState.COPY),
+        can_have_earlier_data=can_have_earlier_data(served),
     )
 
 
