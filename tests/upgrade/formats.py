@@ -58,7 +58,7 @@ _AREAS = {
     r"storage_model\.formats(\.Request)?$": ("link",),
     r"target\.command_line": (),
     r"target\.migrations": (),  # formats of the past
-    r"target\.volumes\.allocation": (),  # structures of the kernel
+    r"target\.volumes\.(allocation|qemu_locks)": (),  # structures of the kernel
     r"storage_model\.(standards|options\.(?!token)|formats)|target\.(cli|iscsi|runtime|testing|scsi\.(?!unit))": (),
     r"target\.ceph": ("ceph",),
     r"target\.backup\.(vault\.packs|model\.(records|policy\.(Policy|RestoreHold)$))": ("vault",),
