@@ -116,15 +116,20 @@ class _Rescuer:
         """Make the last pass, after the last write. Blocks; raises MediumFailure."""
         with self._lock:
             try:
-                if not os.fstat(self._source).st_size:  # the removal of its volume has erased it
+                if self._is_erased():
                     self._discard_copy()
-                    return
-                problem = self._try_pass(is_last=True)
-            except OSError as error:
-                problem = str(error)
+                else:
+                    self._report_result(self._try_pass(is_last=True))
             finally:
-                self._close_source()
+                self._close_source()  # last, because freeing a fragmented file can outlast the time for a stop
 
+    def _is_erased(self) -> bool:
+        """Return True if the removal of the volume has truncated the file. Blocks."""
+        with suppress(OSError):
+            return not os.fstat(self._source).st_size
+        return False
+
+    def _report_result(self, problem: str) -> None:
         if self._copy is None or problem:
             raise MediumFailure(f"the deleted file {self._path} cannot be rescued, and its data is lost: {problem}")
         if self._copy.path == self._path:

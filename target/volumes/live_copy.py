@@ -74,7 +74,7 @@ class LiveCopy:
 
         reported_at = monotonic()
         for start, end, is_mapped in self._list_extents(changes):
-            if not is_mapped and (start >= old_bytes or punch_hole(self._descriptor, start, end - start)):
+            if not is_mapped and self._try_make_hole(start, end):
                 continue
             for offset in range(start, end, _CHUNK_BYTES):
                 self._copy_chunk(offset, min(offset + _CHUNK_BYTES, end))
@@ -97,6 +97,11 @@ class LiveCopy:
                 for extent in extents.query(position, length_bytes):
                     position = min(extent.offset_bytes + extent.length_bytes, run_end)
                     yield extent.offset_bytes, position, extent.is_mapped
+
+    def _try_make_hole(self, start: int, end: int) -> bool:
+        """Return False if the copy keeps data in the range. Most are holes already, and punching is slow. Blocks."""
+        has_data = FileExtents(self._descriptor, PAGE_BYTES).find_allocated([(start, end)])
+        return not has_data or punch_hole(self._descriptor, start, end - start)
 
     def _copy_chunk(self, offset: int, end: int) -> None:
         """Copy the bytes from ``offset`` to ``end``. Blocks."""
