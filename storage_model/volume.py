@@ -50,11 +50,6 @@ class MediumFailure(VolumeError):
 class SpaceExhausted(VolumeError):
     """The backing store is full. Reported as DATA PROTECT, space allocation failed write protect (7/27/07)."""
 
-    def __init__(self, *args: object, missing_bytes: int = 1) -> None:
-        super().__init__(*args)
-        self.missing_bytes = missing_bytes
-        """The least space that must be freed."""
-
 
 class ReplicationRefused(VolumeError):
     """The fence level forbids a write that cannot be replicated.

@@ -3,12 +3,10 @@
 The snapshot records are the only state. :meth:`SnapshotExports.update` derives the LUs from them after every change,
 so an export ends as soon as its snapshot is invalid or its volume is closed.
 
-The writes to an export never cost a snapshot. They have a quota, they stop before the space of the snapshots is used,
-and they are discarded if a snapshot needs their space after all.
+The writes to an export have a quota, and stop early enough to leave space for the snapshots.
 """
 
 import logging
-from asyncio import Lock
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import chain
@@ -130,7 +128,6 @@ class SnapshotExports:
         self._units = units
         self._served: dict[_Source, ExportedVolume] = {}
         self._changing: dict[int, Collection[int]] = {}  # the LUNs that they will get, by snapshot number
-        self._discard_lock = Lock()
 
     def list_luns(self) -> dict[int, SnapshotRecord]:
         """Return the exported snapshots by LUN, including those that are not served at the moment."""
@@ -189,41 +186,6 @@ class SnapshotExports:
             log.warning("snapshot %s of %s: ending its export, because its host was removed", record.name, record.scope)
         await gather_all(map(self.unexport, revoked.values()))
 
-    async def discard_overlays(self, volume: str) -> bool:
-        """Free space for the snapshots of ``volume`` by deleting the overlays in the same file system.
-
-        An overlay holds the writes of hosts to an exported snapshot, and the export fails without it. Return True if
-        space may have been freed.
-        """
-        # If another call is discarding overlays, wait for it, and count the space that it frees.
-        has_freed = self._discard_lock.locked()
-        async with self._discard_lock:
-            for record in self.list_luns().values():
-                if not self.shares_space(volume, record.volume):
-                    continue
-                overlays = self._volumes[record.volume].filter.chain.overlays
-                overlay = overlays.get(record.number)
-                if overlay is None or not overlay.used_bytes:
-                    continue
-
-                log.error(
-                    "snapshot %s of volume %s: discarding the writes to its export, because snapshots need the"
-                    " space; the export fails until pairvol snapshot unexport",
-                    record.name,
-                    record.volume,
-                )
-                try:
-                    await overlays.delete(record.number)
-                finally:
-                    self.update()
-                has_freed = True
-        return has_freed
-
-    def shares_space(self, volume: str, other: str) -> bool:
-        """Return True if two volumes are served, and have their side files in the same file system."""
-        are_served = volume in self._volumes and other in self._volumes
-        return are_served and _get_device(self._volumes[volume]) == _get_device(self._volumes[other])
-
     def check_luns_free(self, volumes: Collection[VolumeConfig]) -> None:
         """Raise UserError if one of ``volumes`` has the LUN of an export that is being served."""
         exported = self.list_luns()
@@ -278,11 +240,6 @@ class SnapshotExports:
         unit.is_snapshot = True
         self._server.on_inventory_changed(export.lun)
         log.info("snapshot %s of volume %s: exported to %s as LUN %d", record.name, origin.name, export.host, unit.lun)
-
-
-def _get_device(volume: "ServedVolume") -> int | None:
-    """Return the ID of the file system of a volume's side files, or None if they are in memory."""
-    return None if volume.side_files is None else volume.side_files.device
 
 
 def make_export_identity(export: SnapshotExport) -> UnitIdentity:

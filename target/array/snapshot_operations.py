@@ -102,10 +102,11 @@ async def create_snapshot(array: Array, name: str, snapshot: str) -> list[Snapsh
 
 
 async def take_snapshot(
-    array: Array, volumes: Sequence[str], scope: str, snapshot: str, kind: SnapshotKind
+    array: Array, volumes: Sequence[str], scope: str, snapshot: str, kind: SnapshotKind, *, is_replacement: bool = False
 ) -> list[SnapshotRecord]:
     """Take a durable snapshot of ``volumes``, and return its records. Raises UserError or VolumeError."""
-    number = await array.snapshots.create(volumes, scope, snapshot, kind, partial(check_consistent, array, volumes))
+    check = partial(check_consistent, array, volumes)
+    number = await array.snapshots.create(volumes, scope, snapshot, kind, check, is_replacement=is_replacement)
     await array.volumes.stamps.stamp(volumes)  # an earlier copy of a file would falsify the snapshot
     return array.snapshots.table.list_records(number=number)
 
@@ -115,8 +116,7 @@ def check_deletion(array: Array, name: str, snapshot: str) -> list[SnapshotRecor
     records = find_snapshot(array, name, snapshot, may_be_deleted=True)
     if records[0].kind is SnapshotKind.RESYNC:
         raise UserError(
-            f"{snapshot} is this site's only consistent copy of {name}; the array deletes it when the resync"
-            " completes or space runs out",
+            f"{snapshot} is this site's only consistent copy of {name}; the array deletes it when the resync completes",
             fix="to free it now, delete the pair",
         )
     array.snapshots.check_can_delete(records)

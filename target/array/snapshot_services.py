@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 
 from storage_model.errors import UserError
@@ -19,17 +19,17 @@ from target.runtime.background_tasks import BackgroundTasks, RunningTasks
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.snapshots.array_snapshots import ArraySnapshots
-from target.snapshots.eviction import Eviction
 from target.snapshots.file_store import SideFileDirectory
 from target.volumes.store_access import access_store
 
 REVOCATION_WAIT_SECONDS = 2.0  # how long it waits for the exports of a removed host to end
 UNEXPORT_WAIT_SECONDS = 10.0  # how long a command waits for the deletion of an export's overlay
-WRITE_ROOM_BYTES = 4 << 20  # the free space for which manual snapshots in the reserve are given up
+TRANSFER_WAIT_SECONDS = 2.0  # how long a write waits for the space of an aborted transfer
+_YIELDED = "no space for its side file: a write to a volume on that file system needed the space"
 
 
 class SnapshotServices:
-    """Builds the snapshots of the open ``volumes`` with their exports, and frees space for them or from them.
+    """Builds the snapshots of the open ``volumes`` with their exports, and frees the space of temporary ones.
 
     ``volumes``, ``units`` and ``visible_units`` are the live tables of ``ServedVolumes``. ``tasks`` receives the work
     that continues in the background.
@@ -46,7 +46,7 @@ class SnapshotServices:
     ) -> None:
         self._volumes = volumes
         self._tasks = tasks
-        self._point_restores = storage.point_restores
+        self._aborted_transfer = 0  # the number of the last one for whose space a write has waited
 
         self.snapshots = ArraySnapshots(
             storage.metadata,
@@ -60,7 +60,6 @@ class SnapshotServices:
             last_deleted=storage.metadata.last_deleted_snapshot,
         )
         self.exports: SnapshotExports = SnapshotExports(volumes, units, self.snapshots, server, visible_units)
-        self.eviction = Eviction(self.snapshots, time.monotonic, self.exports.shares_space)
         self._unexports = RunningTasks()  # at most one for each snapshot
 
     def list_side_files(self) -> dict[str, SideFileDirectory]:
@@ -106,19 +105,37 @@ class SnapshotServices:
         running = self._volumes[name].unit.operation if name in self._volumes else None
         return running is not None and running.operation.is_sanitize
 
-    async def _free_snapshot_space(self, volume: str, missing_bytes: int) -> bool:
-        """Free space for a copy to a side file of ``volume``. Return False if only invalidation is left."""
-        with suppress(VolumeError):
-            if await self.exports.discard_overlays(volume):
+    async def _free_snapshot_space(self, name: str) -> bool:
+        """Give up one temporary snapshot for a copy to a side file of a volume. Return False if none has space."""
+        volume = self._volumes.get(name)
+        if volume is None or volume.side_files is None or (device := volume.side_files.device) is None:
+            return False
+
+        # A transfer goes first, because it is only repeated. Its deletion keeps the data that older snapshots need.
+        for record in self.snapshots.table.list_records():
+            is_new = record.kind is SnapshotKind.TRANSFER and record.number > self._aborted_transfer
+            if is_new and self._find_side_files(record, device) and self.snapshots.get_used_bytes(record):
+                self._aborted_transfer = record.number
+                self._tasks.add(task := asyncio.create_task(self._delete_transfer(record)))
+                await asyncio.wait([task], timeout=TRANSFER_WAIT_SECONDS)
                 return True
-        return await self.eviction.free_space(volume, missing_bytes)
+
+        for image, _ in self._list_expendable(device):
+            if self.snapshots.get_used_bytes(image):
+                await self.snapshots.get_snapshots(image.volume).invalidate(image.number, _YIELDED)
+                return True
+        return False
+
+    async def _delete_transfer(self, record: SnapshotRecord) -> None:
+        with suppress(UserError, VolumeError):  # a failed deletion is logged and repeated
+            await self.snapshots.delete(record.number)
 
     async def _measure_snapshot_room(self, name: str) -> int:
         """Return the bytes that copies to side files can take, or UNLIMITED_BYTES if all data of the volume fits."""
         volume = self._volumes.get(name)
         if volume is None or volume.side_files is None or volume.config.rbd is not None:
             return UNLIMITED_BYTES
-        room_bytes = await volume.side_files.measure_room() + self.eviction.count_evictable_bytes(name)
+        room_bytes = await volume.side_files.measure_room()
         used_bytes = volume.size_bytes
         if (path := volume.backend.regular_file) is not None:
             with suppress(OSError, UserError):
@@ -126,59 +143,40 @@ class SnapshotServices:
         return UNLIMITED_BYTES if used_bytes <= room_bytes else max(0, room_bytes)
 
     def free_volume_space(self, loop: asyncio.AbstractEventLoop, device: int) -> None:
-        """Free the space of snapshots for a write to a volume on a full file system. Blocks, in that write's thread.
+        """Drop the temporary snapshots for a write to a volume on a full file system. Blocks, in that write's thread.
 
         A snapshot without its side file is invalid, so the write need not wait for the event loop or the catalog.
         """
-        self._drop_resync_images(loop, device)
+        for image, files in self._list_expendable(device):
+            loop.call_soon_threadsafe(self._start_invalidation, image.volume, image.number)
+            with suppress(OSError):  # the write fails again
+                files.delete_now(image.number)
 
-        records = self.snapshots.table.list_records()
-        if self._point_restores.by_volume or any(each.state is SnapshotState.RESTORING for each in records):
-            return  # the write may be that of a restore, which fails instead
-        for volume in list(self._volumes.values()):
-            if volume.side_files is not None and volume.side_files.device == device:
-                with suppress(OSError):  # the write fails again
-                    self._reclaim_reserve(loop, volume, volume.side_files)
-
-    def _reclaim_reserve(self, loop: asyncio.AbstractEventLoop, volume: ServedVolume, files: SideFileDirectory) -> None:
-        """Drop the oldest snapshots of a volume that is using the reserve, unless they are too small. Blocks."""
-        chain = volume.filter.chain
-        records = self.snapshots.table.list_records(volume=volume.name)
-        valid = [each.number for each in records if each.is_usable]
-        if not chain.is_using_reserve or chain.is_pinned or sum(map(chain.get_used_bytes, valid)) < WRITE_ROOM_BYTES:
-            return
-
-        free_bytes = files.measure_free_now()  # only once, because some file systems report freed space late
-        for number in valid:
-            if free_bytes >= WRITE_ROOM_BYTES:
-                break
-            free_bytes += chain.get_used_bytes(number)
-            loop.call_soon_threadsafe(self._start_invalidation, volume.name, number)
-            files.discard_now(number)
-
-    def _drop_resync_images(self, loop: asyncio.AbstractEventLoop, device: int) -> None:
-        """Drop the temporary snapshots in a file system, unless an older manual one depends on them. Blocks."""
+    def _list_expendable(self, device: int) -> Iterator[tuple[SnapshotRecord, SideFileDirectory]]:
+        """Yield the temporary snapshots in a file system that neither a restore nor a lasting snapshot depends on."""
         records = self.snapshots.table.list_records()
         restoring = {each.volume for each in records if each.state is SnapshotState.RESTORING}
-        manual = [each for each in records if each.kind is SnapshotKind.USER and each.is_usable]
+        lasting = [each for each in records if not each.kind.is_temporary and each.is_usable]
 
         for image in records:
-            if any(each.volume == image.volume and each.number < image.number for each in manual):
+            if not image.kind.is_temporary or image.state is not SnapshotState.VALID or image.volume in restoring:
                 continue
-            volume = self._volumes.get(image.volume)
-            if volume is None or volume.side_files is None or volume.side_files.device != device:
+            if any(each.volume == image.volume and each.number < image.number for each in lasting):
                 continue
+            files = self._find_side_files(image, device)
+            volume = self.snapshots.volumes.get(image.volume)
+            if files is not None and volume is not None and not volume.chain.is_pinned:
+                yield image, files
 
-            is_image = image.kind.is_temporary and image.state is SnapshotState.VALID
-            if is_image and volume.name not in restoring and not volume.filter.chain.is_pinned:
-                loop.call_soon_threadsafe(self._start_invalidation, volume.name, image.number)
-                with suppress(OSError):  # the write fails again
-                    volume.side_files.delete_now(image.number)
+    def _find_side_files(self, record: SnapshotRecord, device: int) -> SideFileDirectory | None:
+        """Return the directory with the side file of ``record``, if it is in the file system ``device``."""
+        volume = self._volumes.get(record.volume)
+        files = None if volume is None else volume.side_files
+        return files if files is not None and files.device == device else None
 
     def _start_invalidation(self, name: str, number: int) -> None:
         async def invalidate() -> None:
             with suppress(UserError, VolumeError):  # the volume is closed, or the next write repeats this
-                reason = "no space for its side file: a write to a volume on that file system needed the space"
-                await self.snapshots.get_snapshots(name).invalidate(number, reason)
+                await self.snapshots.get_snapshots(name).invalidate(number, _YIELDED)
 
         self._tasks.add(asyncio.create_task(invalidate()))

@@ -73,7 +73,6 @@ class RbdSnapshots:
     ) -> None:
         self._is_complete = is_complete  # False while a promoted volume reads from its recovery point
         self.is_pinned = False
-        self.is_using_reserve = False
         self.read_from_peer: ReadFromPeer = read_from_nowhere  # unused, because Ceph has replicas of its own
         self.on_changed: Callable[[], None] = lambda: None
 
@@ -127,7 +126,7 @@ class RbdSnapshots:
                 await self._find_removed()
             self._start_polling()
 
-    async def prepare(self, record: SnapshotRecord) -> None:
+    async def prepare(self, record: SnapshotRecord, *, is_replacement: bool = False) -> None:
         """Before writes are paused, raise UserError or VolumeError unless Ceph can create the snapshot promptly."""
         instead = format_command("rbd snap create {}@{}", self._spec, record.name)
         if not self._has_durable_catalog:

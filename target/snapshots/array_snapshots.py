@@ -51,8 +51,8 @@ class ArraySnapshots:
 
     ``on_changed`` is called after a record has changed, or a volume has been detached. ``is_sanitizing`` returns True
     for the name of a volume whose SANITIZE is running or has failed. ``free_space`` is awaited with the name of a
-    volume whose oldest snapshot is about to become invalid and the bytes that it lacks, and returns True to prevent
-    that. ``is_overwritten`` returns True for the name of a volume that is being restored to a recovery point.
+    volume whose copy lacks space, and returns True if a temporary snapshot has yielded. ``is_overwritten`` returns True
+    for the name of a volume that is being restored to a recovery point.
 
     A snapshot of a group has one record per volume, and is identified by their common number. The operations raise
     ``UserError`` for an invalid request, and ``VolumeError`` if the storage fails.
@@ -66,7 +66,7 @@ class ArraySnapshots:
         *,
         on_changed: Callable[[], None] = lambda: None,
         is_sanitizing: Callable[[str], bool] = lambda volume: False,
-        free_space: Callable[[str, int], Awaitable[bool]] | None = None,
+        free_space: Callable[[str], Awaitable[bool]] | None = None,
         is_overwritten: Callable[[str], bool] = lambda volume: False,
         measure_room: Callable[[str], Awaitable[int]] = _assume_room,
         last_deleted: int = 0,
@@ -91,7 +91,7 @@ class ArraySnapshots:
         self._free_space = free_space
         self._is_overwritten = is_overwritten
         self.measure_room = measure_room
-        """Returns the bytes of a volume that can be overwritten before a snapshot is lost. Raises ``VolumeError``."""
+        """Returns the bytes of a volume that can be overwritten before a copy lacks space. Raises ``VolumeError``."""
 
     def get_used_bytes(self, record: SnapshotRecord) -> int:
         """Return the space that a snapshot occupies, with the writes to its export. Older snapshots share its data."""
@@ -207,15 +207,17 @@ class ArraySnapshots:
         kind: SnapshotKind = SnapshotKind.USER,
         check: Callable[[], None] = lambda: None,
         on_active: Callable[[int], None] = lambda number: None,
+        *,
+        is_replacement: bool = False,
     ) -> int:
         """Take a crash-consistent snapshot of ``volumes``, and return its number once it is durable.
 
         ``check`` runs at the snapshot point, and raises to cancel the snapshot. ``on_active`` is called with the number
         right after that point. For a resync image, the volumes are not flushed, so a power loss can remove unflushed
-        writes from it.
+        writes from it. ``is_replacement`` is True if the retention deletes another snapshot next.
         """
         with self._abortable(volumes):
-            return await self._create(volumes, scope, name, kind, check, on_active)
+            return await self._create(volumes, scope, name, kind, check, on_active, is_replacement)
 
     async def _create(
         self,
@@ -225,6 +227,7 @@ class ArraySnapshots:
         kind: SnapshotKind,
         check: Callable[[], None],
         on_active: Callable[[int], None],
+        is_replacement: bool,
     ) -> int:
         # Flush in advance. Otherwise the first copy-before-write operations, for which hosts wait, would compete with a
         # long flush. Even the short-lived snapshot of a transfer needs a flush, to detect lost writes.
@@ -245,7 +248,7 @@ class ArraySnapshots:
                 fields = scope, name, kind, SnapshotState.CREATING, self._clock()
                 filters = [self.volumes[each] for each in volumes]
                 records = [SnapshotRecord(number, each, *fields, self.volumes[each].size_bytes) for each in volumes]
-                pause_seconds = await self._take(records, check)
+                pause_seconds = await self._take(records, check, is_replacement)
                 on_active(number)
 
             if must_flush:  # the snapshot shares unchanged regions with the volume, so they must be durable there
@@ -285,7 +288,7 @@ class ArraySnapshots:
                 f"volume {volume}: a SANITIZE is in progress or has failed", fix="wait until one has succeeded"
             )
 
-    async def _take(self, records: Sequence[SnapshotRecord], check: Callable[[], None]) -> float:
+    async def _take(self, records: Sequence[SnapshotRecord], check: Callable[[], None], is_replacement: bool) -> float:
         """Prepare and activate a snapshot. Return the seconds for which writes were paused."""
         number = records[0].number
         volumes = [self.volumes[each.volume] for each in records]
@@ -293,7 +296,9 @@ class ArraySnapshots:
             # The slow part runs while hosts still write.
             self._preparing.add(number)
             stack.callback(self._preparing.remove, number)
-            await gather_all(self.get_snapshots(each.volume).prepare(each) for each in records)
+            await gather_all(
+                self.get_snapshots(each.volume).prepare(each, is_replacement=is_replacement) for each in records
+            )
             await self.table.save(records)
 
             # Pause all volumes together. Each has its own stack, so that it can resume as soon as it has its snapshot.
@@ -391,7 +396,7 @@ class ArraySnapshots:
                 self._start_deletion(record)
 
     def _abort_transfer(self, number: int) -> None:
-        """Start to delete the snapshot of a transfer if a lack of space could invalidate other snapshots."""
+        """Start to delete the snapshot of a transfer if other snapshots may need its space."""
         usable = self.table.list_usable()
         own = [each for each in usable if each.number == number and each.kind is SnapshotKind.TRANSFER]
         if not own or (number, own[0].volume) in self._deletions:

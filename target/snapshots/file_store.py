@@ -22,7 +22,7 @@ from storage_model.shell import format_command
 from storage_model.snapshot import UNLIMITED_BYTES, SnapshotRecord, SnapshotState, compute_reserve_bytes
 from storage_model.volume import MediumFailure, SpaceExhausted, VolumeError
 from target.runtime.worker_threads import WorkerThreads
-from target.snapshots.interfaces import ReserveReached, assume_alive
+from target.snapshots.interfaces import assume_alive
 from target.snapshots.side_file import bitmap_bytes
 from target.volume import Volume
 from target.volumes.companion_files import SIDE_DIRECTORY_SUFFIX
@@ -251,16 +251,8 @@ class SideFileDirectory:
         with self._deletion_lock:
             self._delete(number)
 
-    def discard_now(self, number: int) -> None:
-        """Like :meth:`delete_now`, but leave a tombstone, so that the next start does not wait for the file."""
-        self._discard(number)
-
-    def measure_free_now(self) -> int:
-        """Return the free bytes of the file system. Blocks; raises OSError."""
-        return self._measure()[0]
-
     async def check_space(self, length_bytes: int, *, is_low_priority: bool = False) -> None:
-        """Deduct ``length_bytes`` from the estimate of the free space, or raise ``ReserveReached``.
+        """Deduct ``length_bytes`` from the estimate of the free space, or raise ``SpaceExhausted``.
 
         The reserve is the free space that snapshots leave for other data. A low-priority copy leaves twice as much.
         """
@@ -275,11 +267,10 @@ class SideFileDirectory:
             free_bytes = self._free_bytes
             reserve_bytes = reserves * self._reserve_bytes
             if length_bytes > free_bytes - reserve_bytes:
-                raise ReserveReached(
+                raise SpaceExhausted(
                     f"{format_bytes(length_bytes)} is needed, but the file system of {self.directory} has"
                     f" {format_bytes(free_bytes)} free, and snapshots leave {format_bytes(reserve_bytes)} for other"
-                    " data; free some space, or delete a snapshot",
-                    missing_bytes=length_bytes + reserve_bytes - free_bytes,
+                    " data; free some space, or delete a snapshot"
                 )
 
         self._free_bytes -= length_bytes

@@ -5,7 +5,7 @@ from typing import Protocol, TypeAlias
 
 from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.snapshot import SnapshotRecord
-from storage_model.volume import Buffer, Extent, MediumFailure, SpaceExhausted, Writes
+from storage_model.volume import Buffer, Extent, MediumFailure, Writes
 from target.volume import Volume
 
 Invalidate: TypeAlias = Callable[[Collection[int], str], Awaitable[None]]
@@ -25,10 +25,6 @@ async def assume_alive() -> None:
 
 async def read_from_nowhere(offset_bytes: int, length_bytes: int) -> None:
     """The ``ReadFromPeer`` of a local volume."""
-
-
-class ReserveReached(SpaceExhausted):
-    """A side file would use the space that is reserved for other data. No write has failed."""
 
 
 class RegionLost(MediumFailure):
@@ -75,7 +71,7 @@ class SideFileStore(Protocol):
         ...
 
     async def check_space(self, length_bytes: int, *, is_low_priority: bool = False) -> None:
-        """Raise ``ReserveReached`` if storing this much would use the space that is reserved for other data.
+        """Raise ``SpaceExhausted`` if storing this much would use the space that is reserved for other data.
 
         Data of low priority, such as an overlay or a copy ahead, leaves twice that reserve, so that it cannot make the
         copy for a write fail.
@@ -116,11 +112,6 @@ class VolumeSnapshots(Protocol):
     """The source for the bad blocks of the volume, which its pair sets."""
     is_pinned: bool
     """True while a takeover needs the resync image, which is then not dropped to make space for other writes."""
-
-    @property
-    def is_using_reserve(self) -> bool:
-        """True if the last copy for a manual snapshot has taken space that is reserved for other data."""
-        ...
 
     @property
     def overlays(self) -> ExportOverlays:
@@ -166,8 +157,11 @@ class VolumeSnapshots(Protocol):
         """
         ...
 
-    async def prepare(self, record: SnapshotRecord) -> None:
-        """Do the slow part of creating a snapshot, while writes continue. :meth:`remove` undoes it."""
+    async def prepare(self, record: SnapshotRecord, *, is_replacement: bool = False) -> None:
+        """Do the slow part of creating a snapshot, while writes continue. :meth:`remove` undoes it.
+
+        ``is_replacement`` is True if the retention deletes another one next. Its bitmap may then borrow the reserve.
+        """
         ...
 
     def activate(self, number: int) -> Coroutine[None, None, None] | None:

@@ -122,6 +122,7 @@ class SideFile:
         self._unflushed_bits: dict[int, int] = {}  # by sector; those of a failed store remain
         self._data_counts: Counter[int] = Counter()  # by sector
         self._store_count = 0  # in flight
+        self._shortage = ""  # the error of a store that has lacked space, until no store is in flight
         self._lock = Lock()  # held while a sector of the bitmap or of the entries is updated
 
     def __contains__(self, region: int) -> bool:
@@ -186,18 +187,28 @@ class SideFile:
         """Count a store as in flight. If it lacks space, give up the writes that its flush has lost.
 
         NFS reports a quota only at the flush. All later flushes would fail until those regions are stored again, which
-        may never happen after a copy ahead. The loss must remain known if it can include any other data, or bits.
+        may never happen after a copy ahead. The loss must remain known to the other stores in flight, which then lack
+        space too, and for good if it can include volatile regions.
         """
+        if self._shortage and self.file.has_lost_writes:
+            raise SpaceExhausted(self._shortage)
+
         self._store_count += 1
         try:
             yield
-        except SpaceExhausted:
-            has_other_writes = self._store_count > 1 or self._unflushed_bits or self._volatile_bits
-            if not has_other_writes:
-                self.file.clear_lost_writes()
+        except SpaceExhausted as error:
+            self._shortage = str(error)
+            raise
+        except MediumFailure as error:
+            if self._shortage:
+                raise SpaceExhausted(self._shortage) from error
             raise
         finally:
             self._store_count -= 1
+            if self._shortage and not self._store_count:
+                self._shortage = ""
+                if not self._volatile_bits:
+                    self.file.clear_lost_writes()
 
     async def _commit(self, entries: Mapping[int, tuple[int, int]]) -> None:
         """Durably set the bits of the regions whose ``entries`` and data have been flushed."""

@@ -22,7 +22,7 @@ from storage_model.formats import Request
 from storage_model.options.sizes import format_exact_size
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.shell import format_command
-from storage_model.snapshot import PointRestore, RestoreSize, SnapshotKind, SnapshotRecord, SnapshotState
+from storage_model.snapshot import PointRestore, RestoreSize, SnapshotKind, SnapshotState
 from storage_model.volume import VolumeError
 from target.api.commands.snapshot import SnapshotInfo
 from target.api.plan import Loss, LossKind, Plan, SpaceNeed
@@ -369,8 +369,7 @@ async def _plan_snapshots(
 ) -> tuple[PointOrder, Plan]:
     """Plan which snapshots fit beside the restored data. Return ``restore`` with any new snapshot, and the plan.
 
-    ``space`` is the need of the new stores. Existing snapshots are evicted only if all are scheduled ones, so any other
-    snapshot can make the restore fail for lack of space.
+    ``space`` is the need of the new stores. The restore fails if the copies to existing snapshots do not fit.
     """
     array = context.array
     volumes = [array.volumes[name] for name in sizes if name in array.volumes and name not in repair.stores]
@@ -401,23 +400,12 @@ async def _plan_snapshots(
         obstacles |= dict.fromkeys(overwritten, "there is not enough space")
         needs = await list_needs(copies)
 
-    # Last choice: let the existing snapshots be evicted.
-    if records and all(map(_is_expendable, records)) and not await context.has_space(needs):
-        scopes = list_names(sorted({each.scope for each in records}))
-        text = f"the scheduled snapshots of {scopes} are deleted for space, after any older ones in their file system"
-        plan += Plan(losses=(Loss(LossKind.SNAPSHOTS, records[0].scope, text),))
-        needs = await list_needs({})
-
     unsaved = (
         Loss(LossKind.DATA, volume, f"no snapshot keeps the present data of {volume}, because {obstacle}")
         for volume, obstacle in obstacles.items()
         if obstacle
     )
     return restore, plan + Plan(losses=tuple(unsaved), space=needs)
-
-
-def _is_expendable(record: SnapshotRecord) -> bool:
-    return record.kind is SnapshotKind.SCHEDULED and record.export is None
 
 
 def _choose_snapshot_name(array: Array) -> str:

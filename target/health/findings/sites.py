@@ -26,6 +26,7 @@ from target.health.findings.snapshots import suggest_freeing_space
 from target.iscsi.session_losses import LIKELY_CAUSES
 
 LOW_SPACE_RATIO = 0.05
+SNAPSHOT_SPACE_RATIO = 0.1
 STATE_DIRECTORY_RESERVE_BYTES = 256 << 20
 """The free space that suffices for a state directory, however large its file system is."""
 CERTIFICATE_WARNING_DAYS = 30
@@ -193,12 +194,22 @@ def check_rekey(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
 def _describe_space_risk(site: SiteFacts, file_system: FileSystemFacts) -> str:
     """Return the consequence if a file system that is low on space fills further, or "" if it is not low."""
     reserve_bytes = compute_reserve_bytes(file_system.total_bytes)
-    risks = ["the oldest snapshots will be lost"] if file_system.snapshot_volumes else []
-    if site.vault is not None and file_system.has_state_directory:
+    risks = []
+    if file_system.snapshot_volumes and file_system.free_bytes < _compute_snapshot_warning_bytes(site, file_system):
+        risks.append(f"writes to {list_names(sorted(file_system.snapshot_volumes))} will fail")
+    if site.vault is not None and file_system.has_state_directory and file_system.free_bytes < 2 * reserve_bytes:
         risks.append("the vault will refuse transfers")
-    if risks and file_system.free_bytes < 2 * reserve_bytes:
+    if risks:
         return f"{' and '.join(risks)} below {format_bytes(reserve_bytes)}"
     return "writes will fail" if _is_low_on_space(file_system) else ""
+
+
+def _compute_snapshot_warning_bytes(site: SiteFacts, file_system: FileSystemFacts) -> float:
+    """Return the free space below which snapshots are reported. It is larger if they can grow by more."""
+    reserve_bytes = compute_reserve_bytes(file_system.total_bytes)
+    names = set(file_system.snapshot_volumes)
+    growth_bytes = sum(each.size_bytes for each in site.volumes if each.name in names)
+    return max(2 * reserve_bytes, min(reserve_bytes + growth_bytes, file_system.total_bytes * SNAPSHOT_SPACE_RATIO))
 
 
 def _is_low_on_space(file_system: FileSystemFacts) -> bool:

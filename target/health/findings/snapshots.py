@@ -11,6 +11,8 @@ from target.api.plan import LossKind
 from target.api.site_facts import FileSystemFacts, SiteFacts, SnapshotFacts
 from target.health.findings.volume_view import VolumeView
 
+_MAX_NAMED_SNAPSHOTS = 5
+
 
 def check_snapshots(site: SiteFacts) -> Iterator[Finding]:
     """Yield a finding for each snapshot that is invalid or damaged, and for each export that is not served."""
@@ -32,25 +34,35 @@ def check_snapshots(site: SiteFacts) -> Iterator[Finding]:
 
 
 def suggest_freeing_space(site: SiteFacts, file_system: FileSystemFacts) -> tuple[Fix, ...]:
-    """Return the deletion of the oldest snapshot in ``file_system``, on all of whose data no other one depends."""
-    for each in site.snapshots:
-        is_there = not set(each.volumes).isdisjoint(file_system.snapshot_volumes)
-        if is_there and each.used_bytes and not (each.is_resync_image or each.problem):
-            return (_suggest_deletion(site, each, f"To free up to {format_bytes(each.used_bytes)}"),)
-    return ()
+    """Return the deletion of the oldest snapshot with data in ``file_system``.
+
+    The older snapshots of its volumes come first, because they would take over that data.
+    """
+    own = [each for each in site.snapshots if not (each.is_resync_image or each.problem)]
+    there = [each for each in own if not set(each.volumes).isdisjoint(file_system.snapshot_volumes)]
+    if (holder := next((each for each in there if each.used_bytes), None)) is None:
+        return ()
+
+    needed = [each for each in there[: there.index(holder) + 1] if not set(each.volumes).isdisjoint(holder.volumes)]
+    purpose = f"To free up to {format_bytes(holder.used_bytes)}"
+    if len(needed) > _MAX_NAMED_SNAPSHOTS:
+        purpose += f", delete the {len(needed)} snapshots up to {holder.name}, starting with"
+    requests = (request for each in needed[:_MAX_NAMED_SNAPSHOTS] for request in _advise_deletion(site, each))
+    return (Fix.of(purpose, *requests),)
 
 
 def _suggest_deletion(site: SiteFacts, snapshot: SnapshotFacts, purpose: str) -> Fix:
+    return Fix.of(purpose, *_advise_deletion(site, snapshot))
+
+
+def _advise_deletion(site: SiteFacts, snapshot: SnapshotFacts) -> tuple[Advice, ...]:
     # With --site, the command works at either site. The other may have a snapshot of the same name.
     delete = advise("snapshot delete", snapshot.scope, snapshot.name, site=site.argument)
     if snapshot.is_restore_failed:
         delete = delete.accepting(LossKind.DATA, snapshot.scope)
     elif not snapshot.problem:
         delete = delete.accepting(LossKind.SNAPSHOTS, snapshot.scope)
-
-    if snapshot.exported_to:
-        return Fix.of(purpose, _advise_unexport(site, snapshot), delete)
-    return Fix.of(purpose, delete)
+    return (_advise_unexport(site, snapshot), delete) if snapshot.exported_to else (delete,)
 
 
 def _advise_unexport(site: SiteFacts, snapshot: SnapshotFacts) -> Advice:

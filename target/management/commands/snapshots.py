@@ -206,7 +206,7 @@ async def list_space_needs(
 ) -> tuple[SpaceNeed, ...]:
     """Return the needs for ``sizes``, in bytes by volume, beside the volumes' side files. Raises UserError.
 
-    With ``leaves_reserve``, they include the reserve of each file system, without which other snapshots are lost.
+    With ``leaves_reserve``, they include the reserve of each file system, which no snapshot may use.
     """
     needs: dict[int, SpaceNeed] = {}  # by file system
     for name, size_bytes in sizes.items():

@@ -13,7 +13,6 @@ from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
 from target.api.commands.snapshot import SnapshotInfo
 from target.api.schedule_status import ScheduleKind, ScheduleStatus
 from target.array.array import Array
-from target.array.served_volume import ServedVolume
 from target.array.snapshot_operations import take_snapshot
 from target.catalog.catalog import SCHEDULE, SnapshotSchedule, name_entry
 from target.configuration.rules import list_held
@@ -29,8 +28,6 @@ from target.management.execution.scheduled_job import (
 from target.management.reconcile.shared_catalog import SharedCatalog
 from target.runtime.background_tasks import RunningTasks
 
-EVICTION_REPORT_SECONDS = 86400.0
-"""How long health reports that a snapshot was deleted for space, unless the schedule changes."""
 SCHEDULED_PREFIX = "auto-"
 ListSnapshots: TypeAlias = Callable[[str], Awaitable[Sequence[SnapshotInfo]]]
 """A function that returns the snapshots of a volume or group at both sites, as far as they are reachable."""
@@ -52,15 +49,6 @@ class _SnapshotJob(ScheduledJob[SnapshotSchedule]):
         self._status = replace(self._status, keep=schedule.keep.argument)
         self._turns = turns
         self._list_snapshots = list_snapshots
-        self._evicted_at = 0.0  # monotonic
-
-    def tick(self, members: Sequence[ServedVolume]) -> None:
-        if evicted := self._array.volumes.snapshot_services.eviction.evicted.pop(self.name, None):
-            self._status = replace(self._status, evicted=evicted.name)
-            self._evicted_at = time.monotonic()
-        elif time.monotonic() > self._evicted_at + EVICTION_REPORT_SECONDS:
-            self._status = replace(self._status, evicted="")
-        super().tick(members)
 
     async def _work(self) -> None:
         async with take_turn(self._turns):
@@ -75,8 +63,17 @@ class _SnapshotJob(ScheduledJob[SnapshotSchedule]):
             for volume in members:
                 await volume.stalls.check_responds()
             label = array.snapshots.table.name_after_time(SCHEDULED_PREFIX, time.time(), self.name)
-            await take_snapshot(array, [each.name for each in members], self.name, label, SnapshotKind.SCHEDULED)
+            names = [each.name for each in members]
+            is_replacement = self._would_replace()  # on a full disk, only the next expiry frees space
+            await take_snapshot(array, names, self.name, label, SnapshotKind.SCHEDULED, is_replacement=is_replacement)
             await self._expire(peer_times)
+
+    def _would_replace(self) -> bool:
+        """Return True if a snapshot that is taken now makes another one expire."""
+        listed = self._array.snapshots.table.list_snapshots(SnapshotKind.SCHEDULED, of=self.name).get(self.name, [])
+        unused = [records for records in listed if not any(each.restore or each.export for each in records)]
+        times = [*(records[0].created_at for records in unused), time.time()]
+        return self._may_delete and len(self.schedule.keep.select(times, self.schedule.every_seconds)) < len(times)
 
     @property
     def _may_delete(self) -> bool:

@@ -15,7 +15,7 @@ from tests.campaigns.drills.checks import (
     attach_host,
     check_data_at_every_site,
     check_no_silent_loss,
-    find_newest_snapshot,
+    list_valid_snapshots,
 )
 from tests.campaigns.drills.disks import fill_file_system, mount_small_disk
 from tests.campaigns.drills.installation import INTERVAL_SECONDS, Kind, Property
@@ -308,11 +308,10 @@ class BadBlockInBackup(BadBlock):
 
 
 class DiskFills(Disaster):
-    """The snapshots outgrow their file system. The newest must stay, and the host must not notice."""
+    """The snapshots outgrow their file system. All must stay, so berlin fails writes until it has space again."""
 
     name = "disk-fills"
     needs_processes = True
-    spares_snapshots = False
 
     async def provide_disks(self) -> None:
         await mount_small_disk(self.shop, self.shop.disk)
@@ -320,12 +319,14 @@ class DiskFills(Disaster):
     async def strike(self) -> None:
         shop = self.shop
         await fill_file_system(shop.disk, 4 << 20)  # the reserve, and one snapshot and a half
+        kept: set[str] = set()
         for _ in range(3):
-            await shop.back_up(HOUR_SECONDS)
-            newest = await wait_until(lambda: find_newest_snapshot(shop, shop.berlin), what="a snapshot", interval=0.5)
-            await shop.work()
-            is_kept = await find_newest_snapshot(shop, shop.berlin) == newest
-            shop.check(is_kept, Property.NO_LOSS, "the newest snapshot is lost, although it fits")
+            await shop.pass_time(HOUR_SECONDS, within_seconds=5.0)
+            kept |= await list_valid_snapshots(shop)
+            for volume in shop.volumes:
+                await shop.write(volume, HOT_REGIONS)
+            lost = kept - await list_valid_snapshots(shop)
+            shop.check(not lost, Property.NO_LOSS, f"lost: {', '.join(sorted(lost))}")
 
     async def respond(self) -> None:
         await self.shop.hesitate()

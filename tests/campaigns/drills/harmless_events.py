@@ -146,20 +146,19 @@ class StateDirectoryFills(HarmlessEvent):
 
 
 class DiskNearlyFull(HarmlessEvent):
-    """berlin has much less free space than the reserve, but enough for the copy that its manual snapshots need."""
+    """berlin has less free space than the reserve, so it fails a write that needs a copy, or leaves it to paris."""
 
     name = "harmless-nearly-full-disk"
     kinds = _ONE_SITE_AND_ACTIVE_ACTIVE
 
-    async def provide_disks(self) -> None:
-        await super().provide_disks()
-        self.shop.snapshot_retention = ""  # scheduled snapshots are meant to give way
-
     async def strike(self) -> None:
-        with self.simulated.limiting_free_space(self.shop.berlin, 100 * REGION_BYTES):
+        shop = self.shop
+        cold = range(COLD_REGION, COLD_REGION + 1)
+        with self.simulated.limiting_free_space(shop.berlin, 100 * REGION_BYTES):
             await asyncio.sleep(FAILOVER_SECONDS)
-            await self.shop.work(range(COLD_REGION, COLD_REGION + 1))
+            await shop.write(shop.db, cold)
             await asyncio.sleep(FAILOVER_SECONDS)
+        await shop.work(cold)
 
 
 # A store that cannot be opened at first

@@ -100,10 +100,10 @@ MUTANTS = [
         "NO_LOSS: health at berlin advises to discard data",
     ),
     Mutant(
-        "manual-snapshot-leaves-the-reserve",
+        "full-disk-costs-a-snapshot",
         "target/snapshots/chain.py",
-        "if isinstance(error, ReserveReached) and",
-        "if False and",
+        "self._files[0].kind.is_temporary and",
+        "",
         "harmless-nearly-full-disk/one-site/file/at-once",
         "RECOVERS: .* snapshot manual at berlin is invalid; no space",
     ),

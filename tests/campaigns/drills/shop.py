@@ -84,7 +84,7 @@ class Shop(Installation, ABC):
         self.new_host = Host("new", store.block_bytes)
         self.overlooked_host = Host("overlooked", store.block_bytes)
         self.is_host_overlooked = False
-        self.inevitable_findings = {"snapshot_evicted"}
+        self.inevitable_findings: set[str] = set()
         self.snapshot_retention = "24"
         """The ``--keep`` of the hourly snapshots, or "" if the group has none."""
         self.newest_point = Point("", {})

@@ -17,6 +17,8 @@ class SideFileDisk:
         self.disk = disk
         self.files: dict[tuple[str, int], SimulatedSideFile] = {}
         self.is_full = False
+        self.shortage_count = 0
+        """The faults of the device that were only a lack of space."""
         self.error_rate = 0.0
         """The probability that an operation fails, in addition to the faults of the device."""
 
@@ -30,6 +32,7 @@ class SideFileDisk:
     def require_space(self) -> None:
         if self.is_full:
             self.disk.device.fault_count += 1
+            self.shortage_count += 1
             raise SpaceExhausted("simulated")
 
     def image(self) -> dict[tuple[str, int], bytes]:

@@ -74,7 +74,7 @@ class UserSnapshots:
         try:
             return list_numbers(read_image(array, record.volume, record.number, data, self._random))
         except VolumeError as error:
-            if not array.storage_fault_count:
+            if array.storage_fault_count <= array.side_files.shortage_count:  # a full disk is no excuse
                 self._sites.journal.violated(
                     Invariant.STABLE_SNAPSHOTS, f"{record.name} of {record.volume} at {array.name} is lost: {error}"
                 )

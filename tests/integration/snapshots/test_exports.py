@@ -14,7 +14,6 @@ from pairvol.testing import Device, VpdPage
 from storage_model.errors import UserError
 from storage_model.snapshot import SnapshotExport
 from storage_model.volume import SpaceExhausted
-from target.api.health_report import Kind
 from target.api.protocol import JsonObject
 from target.scsi.unit.attachments import Attachment
 from target.snapshots import file_store
@@ -224,22 +223,18 @@ async def test_lun_that_the_host_remembers_is_the_last_choice(tmp_path: Path) ->
         assert (choose(2, BACKUP, preferred=[1, 254]), choose(3, BACKUP, preferred=[])) == ([253, 254], [1, 253, 254])
 
 
-async def test_writes_to_an_export_are_discarded_before_a_snapshot_is_lost(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def measure(store: file_store.SideFileDirectory) -> tuple[int, int]:
-        return 0 if list(tmp_path.glob("*/*.overlay")) else 1 << 30, 0
-
+async def test_writes_to_an_export_survive_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with running(tmp_path, FILE + OTHER) as array:
         await snapshot_and_overwrite(array)
         exported = await array.snapshots.create(["other"], "other", "s")
         await array.snapshots.export(exported, {"other": SnapshotExport(BACKUP, 2, "0" * 32, 1 << 20)})
         await array.server.logical_units[2].volume.write(0, NEW)
         monkeypatch.setattr(file_store, "_MEASUREMENT_SECONDS", -1.0)
-        monkeypatch.setattr(file_store.SideFileDirectory, "_measure", measure)
-        await asyncio.gather(*(array.units[0].volume.write(region << 16, NEW) for region in (1, 2)))
-        assert list_states(array) == ["valid", "valid"] and 2 not in array.server.logical_units
-        assert Kind.EXPORT_FAILED in [finding.kind for finding in array.health().findings]
+        monkeypatch.setattr(file_store.SideFileDirectory, "_measure", lambda self: (0, 0))
+        with pytest.raises(SpaceExhausted):
+            await array.units[0].volume.write(1 << 16, NEW)
+        assert list_states(array) == ["valid", "valid"]
+        assert await array.server.logical_units[2].volume.read(0, len(NEW)) == NEW
 
 
 async def test_full_overlay_leaves_space_for_the_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,16 +4,17 @@ import asyncio
 import errno
 import os
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, patch
+from unittest.mock import patch
 
 import pytest
 
 from storage_model.snapshot import SnapshotKind
 from storage_model.volume import SpaceExhausted
-from target.snapshots.side_file import SideFile
+from target.snapshots import file_store
+from target.snapshots.file_store import SideFileDirectory
 from target.testing.harness.waiting import wait_until
 from tests.support import handoff_loop
 from tests.support.snapshot_array import FILE, NEW, OLD, OTHER, SIZE_BYTES, list_states, read_snapshot, running
@@ -108,31 +109,28 @@ async def test_snapshot_of_an_operator_does_not_yield_its_space(tmp_path: Path) 
         assert await read_snapshot(array, number, "other") == bytes(len(OLD))
 
 
-@pytest.mark.parametrize("is_using_reserve", [False, True])
-async def test_manual_snapshot_returns_only_the_reserve_to_a_write(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_using_reserve: bool
+@pytest.mark.parametrize("kind", [SnapshotKind.RESYNC, SnapshotKind.TRANSFER])
+async def test_temporary_snapshot_of_another_volume_yields_to_a_copy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: SnapshotKind
 ) -> None:
-    monkeypatch.setattr("target.snapshots.file_store._MEASUREMENT_SECONDS", 0)
-    monkeypatch.setattr("target.array.snapshot_services.WRITE_ROOM_BYTES", len(NEW))
     async with running(tmp_path, FILE + OTHER) as array:
-        other = array.units[1].volume
-        await other.write(0, OLD)
-        await array.snapshots.create(["other"], "other", "s")
-        if not is_using_reserve:
-            await other.write(0, NEW)
-        monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result((4096, 4096, 100_000, 0, 0, 0, 0, 0, 0, 255)))
-        await other.write(0, NEW)
-        assert list_states(array) == ["valid"]
+        for unit in array.units.values():
+            await unit.volume.write(0, OLD)
+        number = await array.snapshots.create(["v"], "v", "s")
+        await array.snapshots.create(["other"], "other", "temporary", kind)
+        await array.units[1].volume.write(0, NEW)
 
-        with full_file_system(tmp_path), nullcontext() if is_using_reserve else pytest.raises(SpaceExhausted):
-            await array.units[0].volume.write(0, NEW)
-    async with running(tmp_path, FILE + OTHER) as array:
-        assert list_states(array)[0].startswith("invalid" if is_using_reserve else "valid")
+        (side_file,) = (tmp_path / "other.img.snapshots").iterdir()
+        monkeypatch.setattr(file_store, "_MEASUREMENT_SECONDS", -1.0)
+        monkeypatch.setattr(SideFileDirectory, "_measure", lambda self: (0 if side_file.exists() else 1 << 30, 0))
+        await array.units[0].volume.write(0, NEW)
+        assert await read_snapshot(array, number) == OLD
 
 
-async def test_resync_image_stays_for_an_older_manual_snapshot(tmp_path: Path) -> None:
+@pytest.mark.parametrize("kind", [SnapshotKind.USER, SnapshotKind.SCHEDULED])
+async def test_resync_image_stays_for_an_older_snapshot(tmp_path: Path, kind: SnapshotKind) -> None:
     async with running(tmp_path, FILE + OTHER) as array:
-        await array.snapshots.create(["other"], "other", "s")
+        await array.snapshots.create(["other"], "other", "s", kind)
         await array.snapshots.create(["other"], "other", "image", SnapshotKind.RESYNC)
         with full_file_system(tmp_path), pytest.raises(SpaceExhausted):
             await array.units[0].volume.write(0, NEW)
@@ -140,7 +138,7 @@ async def test_resync_image_stays_for_an_older_manual_snapshot(tmp_path: Path) -
         assert list_states(array) == ["valid", "valid"]
 
 
-async def test_only_a_manual_snapshot_grows_into_the_reserve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_snapshot_grows_into_the_reserve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("target.snapshots.file_store._MEASUREMENT_SECONDS", 0)
     async with running(tmp_path) as array:
         await array.units[0].volume.write(0, OLD)
@@ -150,13 +148,10 @@ async def test_only_a_manual_snapshot_grows_into_the_reserve(tmp_path: Path, mon
         monkeypatch.setattr(os, "statvfs", lambda path: four_percent_free)
         with pytest.raises(SpaceExhausted, match=r"has 15\.6 MiB free, and snapshots leave 19\.5 MiB .* free some"):
             await array.snapshots.create(["v"], "v", "another")
-        await array.units[0].volume.write(0, NEW)
+        with pytest.raises(SpaceExhausted):
+            await array.units[0].volume.write(0, NEW)
         assert list_states(array)[0].startswith("invalid no space for its side file")
         assert await read_snapshot(array, number) == OLD
-
-        monkeypatch.setattr(SideFile, "store", AsyncMock(side_effect=SpaceExhausted("No space left on device")))
-        await array.units[0].volume.write(SIZE_BYTES - len(NEW), NEW)
-        assert list_states(array)[1] == "invalid no space for its side file: No space left on device"
 
 
 @pytest.mark.parametrize("fua", [False, True])

@@ -10,6 +10,8 @@ from storage_model.protocol.pair_status import ImageState, ImageStatus, StatusFl
 from target.api.health_report import Kind
 from target.api.site_facts import FileSystemFacts, LinkFacts, SiteFacts, SnapshotFacts, VolumeFacts
 from target.health.evaluate import evaluate_health
+from target.health.findings.sites import check_site
+from target.health.findings.snapshots import suggest_freeing_space
 from target.health.monitor import measure_file_systems
 from tests.support.health import P_VOL, format_health
 
@@ -66,9 +68,9 @@ def test_deletion_that_would_serve_a_half_restored_volume_is_suggested_with_a_wa
     assert "served half restored): pairvol" in describe(replace(NIGHTLY, problem="damaged", is_restore_failed=True))
 
 
-def test_low_space_is_reported_before_snapshots_become_invalid() -> None:
+def test_low_space_is_reported_before_writes_fail() -> None:
     disk = FileSystemFacts("/srv", 1000 * GIB, 7 * GIB, snapshot_volumes=("db",))
-    assert "the oldest snapshots will be lost below 4.0 GiB" in describe(NIGHTLY, disk)
+    assert "writes to db will fail below 4.0 GiB" in describe(NIGHTLY, disk)
     assert (
         "To free up to 1.0 GiB: pairvol snapshot delete shop nightly --site paris --accept snapshots:shop"
         in describe(NIGHTLY, disk)
@@ -77,9 +79,27 @@ def test_low_space_is_reported_before_snapshots_become_invalid() -> None:
         assert describe(NIGHTLY, harmless).startswith("HEALTHY")
 
 
+def test_warning_comes_earlier_if_the_snapshots_can_grow_by_more() -> None:
+    def list_kinds(size_bytes: int, free_bytes: int) -> list[Kind]:
+        volume = VolumeFacts("db", 0, size_bytes)
+        disk = FileSystemFacts("/srv", 1000 * GIB, free_bytes, snapshot_volumes=(volume.name,))
+        return [each.kind for each in check_site(replace(BERLIN, volumes=(volume,), file_systems=(disk,)))]
+
+    assert list_kinds(500 * GIB, 99 * GIB) == [Kind.LOW_SPACE]
+    assert list_kinds(500 * GIB, 101 * GIB) == list_kinds(50 * GIB, 99 * GIB) == []
+
+
+def test_empty_older_snapshot_is_named_too_because_it_would_take_over_the_data() -> None:
+    idle = replace(NIGHTLY, scope="mail", name="idle", used_bytes=0, volumes=("mail",))
+    snapshots = idle, replace(NIGHTLY, name="empty", used_bytes=0), NIGHTLY, replace(NIGHTLY, name="newer")
+    disk = FileSystemFacts("/srv", 1000 * GIB, 7 * GIB, snapshot_volumes=("db", "mail"))
+    (fix,) = suggest_freeing_space(replace(BERLIN, snapshots=snapshots), disk)
+    assert [each.operands for each in fix.requests] == [("shop", "empty"), ("shop", "nightly")]
+
+
 def test_snapshot_in_another_file_system_is_not_suggested_for_deletion() -> None:
     text = describe(NIGHTLY, FileSystemFacts("/srv", 1000 * GIB, 7 * GIB, snapshot_volumes=("mail",)))
-    assert "the oldest snapshots will be lost" in text and "snapshot delete" not in text
+    assert "writes to mail will fail" in text and "snapshot delete" not in text
 
 
 def test_file_system_with_side_files_is_marked(tmp_path: Path) -> None:

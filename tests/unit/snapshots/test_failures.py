@@ -31,14 +31,6 @@ async def test_full_store_refuses_a_snapshot_and_keeps_the_others(bench: Bench) 
     assert bench.states == ["valid", "valid"]
 
 
-async def test_full_store_loses_the_snapshots_and_not_the_write(bench: Bench) -> None:
-    bench.store.is_full = True
-    await bench.check_volume_works()
-    assert bench.states == ["invalid", "invalid"] and "no space" in bench.problem and not bench.store.files
-    with pytest.raises(SnapshotLost):
-        await bench.read(1)
-
-
 @pytest.mark.parametrize("method", ["write", "flush"])
 async def test_failed_side_file_loses_the_snapshots_and_not_the_write(bench: Bench, method: Operation) -> None:
     bench.store.files[2].fail(method, MediumFailure("bad disk"))
@@ -56,7 +48,7 @@ async def test_unavailable_volume_fails_the_write_and_keeps_the_snapshots(bench:
 
 @pytest.mark.parametrize("broken", ["catalog", "store"])
 async def test_loss_is_durable_if_either_the_catalog_or_the_store_works(bench: Bench, broken: str) -> None:
-    bench.store.is_full = True
+    bench.store.files[2].fail("write", MediumFailure("bad disk"))
     bench.catalog.is_broken = broken == "catalog"
     bench.store.can_delete = broken != "store"
     await bench.check_volume_works()
@@ -67,7 +59,7 @@ async def test_loss_is_durable_if_either_the_catalog_or_the_store_works(bench: B
 
 async def test_write_fails_while_the_loss_cannot_be_recorded(bench: Bench) -> None:
     """After a restart, the snapshots would be served with the new data."""
-    bench.store.is_full = True
+    bench.store.files[2].fail("write", MediumFailure("bad disk"))
     bench.catalog.is_broken = True
     bench.store.can_delete = False
     for _ in range(2):

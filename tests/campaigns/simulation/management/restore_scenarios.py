@@ -131,7 +131,7 @@ async def volume_that_joined_the_group_later_needs_its_own_confirmation(world: W
 
 
 @scenario
-async def restore_needs_no_space_and_gives_up_only_scheduled_snapshots(world: World) -> None:
+async def restore_without_space_is_refused_until_the_snapshots_are_deleted(world: World) -> None:
     await back_up(world, "solo")
     await world.must("snapshot schedule solo --every 52w --keep 1")
     await asyncio.sleep(START_SECONDS)
@@ -139,10 +139,10 @@ async def restore_needs_no_space_and_gives_up_only_scheduled_snapshots(world: Wo
     with _limit_space(0):
         await expect_refusal(world, "backup restore solo latest --force", "not enough space")
         await world.must("snapshot delete solo mine --force")
-        plan = await world.must("backup restore solo latest --dry-run")
-        assert (
-            "no snapshot keeps the present data of solo" in plan and "scheduled snapshots of solo are deleted" in plan
-        )
+        await expect_refusal(world, "backup restore solo latest --force", "not enough space")
+        (scheduled,) = await list_snapshots(world)
+        await world.must(f"snapshot delete solo {scheduled} --force")
+        assert "no snapshot keeps the present data of solo" in await world.must("backup restore solo latest --dry-run")
         with _filling_side_files(world, "solo"):
             await world.must("backup restore solo latest --force")
     assert await has_data(world, "solo", GOOD_DATA)

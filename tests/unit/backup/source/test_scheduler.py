@@ -37,7 +37,6 @@ def make_array(source: Bench) -> MagicMock:
     volume.backend.gateway = None
     volumes = MagicMock(values=lambda: [volume], list_controls=lambda _: [], stamps=AsyncMock())
     volumes.__getitem__.return_value = volumes.get.return_value = volume
-    volumes.snapshot_services.eviction.evicted = {}
     volumes.pacer = Pacer(HostLoad(lambda: False), asyncio.get_running_loop().time, asyncio.sleep)
     volumes.__contains__.return_value = True
     volumes.groups.select.return_value = [MagicMock(volume="v", shared_name="v")]

@@ -127,7 +127,7 @@ async def test_target_that_grows_during_the_creation_of_its_image_keeps_the_imag
     volume = sites.b.members["data"].disk.volume
     prepare = chain.prepare
 
-    async def grow_and_prepare(record: SnapshotRecord) -> None:
+    async def grow_and_prepare(record: SnapshotRecord, *, is_replacement: bool) -> None:
         await volume.grow(volume.size_bytes + REGION_BYTES)
         await prepare(record)
 
