@@ -322,7 +322,7 @@ class FileSystemFacts(Message, frozen=True):
     total_bytes: int
     free_bytes: int
     unallocated_bytes: int = 0
-    """The space that the holes of the volume files would take if hosts filled them."""
+    """The space that hosts' writes can still take: holes and, once space is low, blocks that are copied on write."""
     has_state_directory: bool = False
     snapshot_volumes: tuple[str, ...] = ()
     """The volumes whose snapshots have their side files here."""

@@ -65,6 +65,7 @@ from target.configuration.volumes import Pending, VolumeConfig
 from target.health.evaluate import PeriodicEvaluation, evaluate_health
 from target.health.events import HealthEvents
 from target.health.fencing import list_unfenced_luns
+from target.health.findings.sites import LOW_SPACE_RATIO
 from target.health.pace import HealthPace, compute_slowdown
 from target.health.read_watch import ReadWatch
 from target.health.unavailable_addresses import list_unavailable_addresses
@@ -78,6 +79,7 @@ from target.scsi.unit.logical_unit import GatewayRole, LogicalUnit
 from target.scsi.unit.lun_mask import NO_RULES, LunMask, Role
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.volumes.file_system import count_allocated_bytes
+from target.volumes.overwrite_space import count_overwrite_bytes
 from target.volumes.store_access import StoreUnresponsive, access_store
 
 if TYPE_CHECKING:
@@ -128,15 +130,18 @@ def _observe_point(volume: ServedVolume) -> UnfinishedPoint | None:
 
 
 def measure_file_systems(
-    state_dir: Path | None, volume_files: Iterable[Path], side_files: Iterable[tuple[str, Path]] = ()
+    state_dir: Path | None,
+    volume_files: Iterable[Path],
+    side_files: Iterable[tuple[str, Path]] = (),
+    read_only_files: Collection[Path] = (),
 ) -> tuple[FileSystemFacts, ...]:
     """Return the space of each file system with one of these paths. Blocks for as long as a file system does.
 
     ``side_files`` has the name and the snapshot directory of each volume. Block devices are left out, and so are paths
-    that cannot be examined.
+    that cannot be examined. ``read_only_files`` are those of ``volume_files`` that hosts cannot write.
     """
     found: dict[int, FileSystemFacts] = {}  # by device number
-    holes: Counter[int] = Counter()
+    needs: Counter[int] = Counter()
     for path in (*filter(None, [state_dir]), *volume_files):
         try:
             status = path.stat()
@@ -147,9 +152,12 @@ def measure_file_systems(
         except OSError:
             continue
 
-        # The only directory among the paths is the state directory. Hosts can still fill the holes of a file.
+        # The only directory among the paths is the state directory.
         found[status.st_dev] = replace(facts, has_state_directory=True) if is_directory else facts
-        holes[status.st_dev] += 0 if is_directory else status.st_size - count_allocated_bytes(status)
+        if not is_directory and path not in read_only_files:
+            needs[status.st_dev] += status.st_size - count_allocated_bytes(status)
+            if facts.free_bytes < facts.total_bytes * LOW_SPACE_RATIO:  # only then, because it reads all extents
+                needs[status.st_dev] += count_overwrite_bytes(path)
 
     for volume, path in side_files:
         with suppress(OSError):
@@ -157,7 +165,7 @@ def measure_file_systems(
             facts = found.get(device) or _measure(path)
             found[device] = replace(facts, snapshot_volumes=(*facts.snapshot_volumes, volume))
 
-    return tuple(replace(facts, unallocated_bytes=holes[device]) for device, facts in found.items())
+    return tuple(replace(facts, unallocated_bytes=needs[device]) for device, facts in found.items())
 
 
 def _measure(directory: Path) -> FileSystemFacts:
@@ -237,7 +245,7 @@ def _find_export_problem(snapshots: ArraySnapshots, exports: SnapshotExports, re
     for record in records:
         if record.export is not None and record.volume in snapshots.volumes and not exports.is_served(record):
             if record.export.is_writable and snapshots.get_snapshots(record.volume).overlays.get(record.number) is None:
-                return f"the overlay of volume {record.volume} is damaged, or snapshots have needed its space"
+                return f"the overlay of volume {record.volume} is damaged"
             return f"LUN {record.export.lun} now belongs to a volume"
     return ""
 
@@ -457,11 +465,13 @@ class HealthMonitor:
         found: list[FileSystemFacts] = []
         for disk in {**state_dirs, **stores, **side_files}:
             files = [store.path for store in stores.get(disk, {}).values() if not store.is_device]
+            read_only = {store.path for store in stores.get(disk, {}).values() if store.read_only}
             state_dir = state_dirs.get(disk)
             directories = side_files.get(disk, [])
             if paths := [*files, *(path for _, path in directories), *filter(None, [state_dir])]:
                 with suppress(StoreUnresponsive):
-                    found += await access_store(paths[0], partial(measure_file_systems, state_dir, files, directories))
+                    measure = partial(measure_file_systems, state_dir, files, directories, read_only)
+                    found += await access_store(paths[0], measure)
         return tuple(found)
 
     def _gather(self, peer_facts: SiteFacts | None, luns: Collection[int] | None = None) -> SiteFacts:

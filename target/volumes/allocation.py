@@ -18,6 +18,7 @@ _FS_IOC_FIEMAP: Final = 0xC020660B
 _FIEMAP: Final = struct.Struct("=QQIII4x")  # linux/fiemap.h: start, length, flags, mapped_extents, extent_count
 _FIEMAP_EXTENT: Final = struct.Struct("=Q8xQ16xI12x")  # logical, length, flags
 _FIEMAP_EXTENT_UNWRITTEN: Final = 0x800
+_FIEMAP_EXTENT_SHARED: Final = 0x2000
 _EXTENTS_PER_CALL = 512
 
 
@@ -50,6 +51,16 @@ def find_written(descriptor: int, start: int, end: int) -> list[tuple[int, int]]
         for offset, length, flags in _read_extents(descriptor, start, end)
         if not flags & _FIEMAP_EXTENT_UNWRITTEN
     ]
+
+
+def count_shared_bytes(descriptor: int, size_bytes: int) -> int:
+    """Return the size of the extents that a file shares with another, as after ``cp``. Blocks; raises OSError."""
+    position = shared_bytes = 0
+    while position < size_bytes and (extents := _read_extents(descriptor, position, size_bytes)):
+        for offset, length, flags in extents:
+            shared_bytes += length if flags & _FIEMAP_EXTENT_SHARED else 0
+            position = offset + length
+    return shared_bytes
 
 
 def _find_holes(descriptor: int, start: int, end: int) -> Iterator[tuple[int, int]]:

@@ -227,11 +227,12 @@ def is_on_memory_fs(descriptor: int) -> bool:
 
     False for a block device, although its node in /dev is on such a file system.
     """
-    in_memory = _read_file_system_type(descriptor) in (_TMPFS_MAGIC, _RAMFS_MAGIC)
+    in_memory = read_file_system_type(descriptor) in (_TMPFS_MAGIC, _RAMFS_MAGIC)
     return in_memory and not stat.S_ISBLK(os.fstat(descriptor).st_mode)
 
 
-def _read_file_system_type(descriptor: int) -> int | None:
+def read_file_system_type(descriptor: int) -> int | None:
+    """Return the magic number of the file system (statfs(2)), or None if fstatfs fails."""
     status = (ctypes.c_long * (_STATFS_BYTES // ctypes.sizeof(ctypes.c_long)))()
     if _LIBC.fstatfs(ctypes.c_int(descriptor), ctypes.byref(status)) != 0:
         return None
@@ -243,7 +244,7 @@ def is_open_for_writing(descriptor: int) -> bool:
 
     The kernel refuses a read lease in that case (fcntl(2)). Only the file's owner and root can request one.
     """
-    if _read_file_system_type(descriptor) not in _LOCAL_MAGICS:
+    if read_file_system_type(descriptor) not in _LOCAL_MAGICS:
         return False
     try:
         fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)  # a broken lease would send SIGIO, which kills
