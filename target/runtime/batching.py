@@ -22,6 +22,7 @@ class Batcher(Generic[Item, Result]):
 
     ``is_urgent`` selects the items that are executed eagerly (``eager.run``). Such an item does not wait for the end of
     the iteration if no batch is running and the last one had a single item, because nothing is likely to join it.
+    If ``needs_task`` is false, the other batches are executed eagerly too, but from a callback of their own.
     """
 
     def __init__(
@@ -30,11 +31,14 @@ class Batcher(Generic[Item, Result]):
         limit: int,
         concurrency: int = 1,
         is_urgent: Callable[[Item], bool] = lambda item: False,
+        *,
+        needs_task: bool = True,
     ) -> None:
         self._execute = execute
         self._limit = limit
         self._concurrency = concurrency
         self._is_urgent = is_urgent
+        self._needs_task = needs_task
 
         self._items: list[Item] = []  # those whose batch has not started
         self._waiting: list[EagerFuture[Result]] = []  # their results
@@ -69,9 +73,15 @@ class Batcher(Generic[Item, Result]):
         results: list[EagerFuture[Result]] = []
         self._running.append(results)
         if at_once:
-            eager.run(self._take(results), self._tasks, partial(self._finish, results))
-        else:
+            self._run_eagerly(results)
+        elif self._needs_task:
             self._tasks.add(create_task(self._run_in_task(results)))
+        else:
+            eager.call_soon(partial(self._run_eagerly, results))
+
+    def _run_eagerly(self, results: list[EagerFuture[Result]]) -> None:
+        if results in self._running:  # not stopped
+            eager.run(self._take(results), self._tasks, partial(self._finish, results))
 
     def _take(self, results: list[EagerFuture[Result]]) -> Coroutine[Any, Any, Sequence[Result]]:
         """Move the futures of the next batch to ``results``, and return the coroutine that executes it."""

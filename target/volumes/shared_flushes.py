@@ -7,7 +7,7 @@ A flush takes as long as all unflushed data needs, which can be gigabytes. While
 writes, FUA writes bypass the groups, and the volume makes each of them durable by itself. That includes FUA
 writes that were queued before the backlog built up, because their timeout is shorter than that of a flush.
 
-A plain flush starts at once. A group with FUA writes runs in a task, because the disk may block those writes.
+A plain flush starts at once. A group with FUA writes starts in its own callback, because the disk may block them.
 
 If nothing has changed since the latest flush of the disk began (``UnflushedWrites.needs_flush``), a plain flush needs
 no group. It waits for that flush, or returns at once if that has succeeded.
@@ -61,6 +61,8 @@ class FlushableVolume(Protocol):
         """True while a write is in flight, even one that no coroutine awaits."""
         ...
 
+    def write_now(self, writes: Writes) -> bool: ...
+
     async def write(self, offset_bytes: int, data: Buffer) -> None: ...
 
     async def write_through(self, offset_bytes: int, data: Buffer) -> None:
@@ -81,7 +83,7 @@ class SharedFlushes:
         self._flush_disk = flush_disk
         self._clock = clock
 
-        self._groups = Batcher(self._commit, MAX_GROUP_SIZE, MAX_CONCURRENT_FLUSHES, is_urgent=not_)
+        self._groups = Batcher(self._commit, MAX_GROUP_SIZE, MAX_CONCURRENT_FLUSHES, is_urgent=not_, needs_task=False)
         self._tasks = RunningTasks()
 
         self._backlog_flushes = 0  # in flight
@@ -147,8 +149,9 @@ class SharedFlushes:
 
         self._bypassed_since = None
         errors: list[_Outcome] = [None] * len(group)
-        if any(group):
-            errors = [await _apply(writes, volume.write) for writes in group]
+        for index, writes in enumerate(group):
+            if writes and not volume.write_now(writes):
+                errors[index] = await _apply(writes, volume.write)
 
         # An early flush starts before any command asks for it. If one has failed, this group reports the error, even if
         # the host has rewritten the lost blocks since. An accepted loss leaves no lost ranges, and is not reported.

@@ -248,12 +248,14 @@ class DiskWatchdog:
         return result
 
     def _start_writes(self, writes: Writes, fua: bool, result: EagerFuture[None]) -> None:
-        """Apply ``writes`` at once if the volume can, and otherwise in a task. ``result`` gets the outcome."""
+        """Apply or start ``writes`` at once if the volume can, and else in a task. ``result`` gets the outcome."""
         io = self._watch(result, DISK_IO_TIMEOUT_TICKS)
         if io is None:
             return
 
         try:
+            if fua and self._volume.submit_writes(writes, partial(self._on_io_done, io, result), fua=True):
+                return
             is_written = not fua and self._volume.write_now(writes)
         except Exception as error:  # a bug must not leave the commands waiting
             self._on_io_done(io, result, error)
