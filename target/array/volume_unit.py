@@ -62,7 +62,7 @@ def make_unit(
         is_thin=config.is_thin,
         physical_block_length=config.physical_block_length,
         features=make_features(config),
-        tuning=config.tuning,
+        tuning=config.tuning_in_force,
         snapshots=_UnitSnapshots(snapshots, config.name),
     )
 

@@ -16,6 +16,7 @@ from storage_model.errors import UserError, suggest_name
 from storage_model.formats import FrozenStruct, Message
 from storage_model.options.copy_priority import CopyPriority, parse_copy_priority
 from storage_model.options.sizes import format_copy_rate, parse_copy_rate
+from storage_model.options.write_cache import CacheSetting, parse_cache_setting
 from storage_model.quoting import quote
 from target.catalog.periods import format_interval, parse_interval
 
@@ -74,6 +75,15 @@ class Tuning(Message, frozen=True, omit_defaults=True):
             parse=parse_verify_interval,
             format=format_verify_interval,
             needs_pair=True,
+        ),
+    ] = None
+    write_cache: Annotated[
+        CacheSetting | None,
+        Option(
+            metavar="on|off",
+            help="cache the writes of all hosts, or of none, while only one copy is current; on is faster, but a"
+            " power loss of the array then loses writes without an error",
+            parse=parse_cache_setting,
         ),
     ] = None
 

@@ -1,6 +1,7 @@
 """The ``[[volumes]]`` sections, which define the volumes and their backing stores."""
 
 import re
+from dataclasses import replace
 from enum import Enum
 from typing import TYPE_CHECKING, Annotated, Protocol
 
@@ -9,6 +10,7 @@ from msgspec import Meta, field
 from storage_model.errors import UserError
 from storage_model.formats import Stored, Unsigned
 from storage_model.options.sizes import check_whole_blocks, format_exact_size, parse_size
+from storage_model.options.write_cache import CacheSetting, parse_cache_setting
 from target.api.site_facts import VolumeVerb
 from target.catalog.tuning import NO_TUNING, Tuning
 from target.configuration.login import LoginConfig
@@ -192,6 +194,9 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
     """`"thin"` is sparse and supports UNMAP. `"full"` allocates all space at creation."""
     write_protected: bool = False
     """Whether the volume is read-only. Several arrays can then serve the same file."""
+    write_cache: Annotated[CacheSetting | None, Converted(parse_cache_setting), RELOADABLE, Metavar("on|off")] = None
+    """`"on"` or `"off"` sets the [write cache](volumes.md#write-cache) for all hosts. Default: on only for the loopback
+    hosts of an unreplicated volume."""
     removable: bool = False
     """Whether hosts can eject and load the medium."""
     encrypted: bool = False
@@ -207,6 +212,8 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
     needs_backup: Annotated[bool, NOT_A_KEY] = False
     source_point: Annotated[SourcePoint | None, NOT_A_KEY] = None
     tuning: Annotated[Tuning, NOT_A_KEY] = NO_TUNING
+    default_write_cache: Annotated[CacheSetting | None, NOT_A_KEY] = None
+    """The value of ``PAIRVOL_WRITE_CACHE``."""
     vendor: Annotated[str | None, _inquiry_text(8), Metavar("TEXT")] = None
     """The vendor in the INQUIRY data: 1 to 8 printable ASCII characters. Default: PAIRVOL."""
     product: Annotated[str | None, _inquiry_text(16), Metavar("TEXT")] = None
@@ -226,6 +233,12 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
     def inquiry_fields(self) -> dict[str, str]:
         """The configured ones of ``vendor``, ``product`` and ``revision``."""
         return {key: value for key in ("vendor", "product", "revision") if (value := getattr(self, key)) is not None}
+
+    @property
+    def tuning_in_force(self) -> Tuning:
+        """The tuning with the write cache of a hand-written volume, or else that of the environment."""
+        setting = self.tuning.write_cache or self.write_cache or self.default_write_cache
+        return replace(self.tuning, write_cache=setting)
 
     @property
     def remote_url(self) -> str | None:

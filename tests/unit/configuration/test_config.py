@@ -389,7 +389,8 @@ def test_invalid_volume_option_is_rejected(option: str) -> None:
     ("option", "line"),
     [
         ("1MiB,fast", "'fast' is not one of name=NAME, lun=N, file=PATH, memory, nbd=URI, rbd=POOL/IMAGE,"
-         " ceph-conf=FILE, ceph-user=NAME, block=512|4096, physical=SIZE, write-protected, removable, encrypted,"
+         " ceph-conf=FILE, ceph-user=NAME, block=512|4096, physical=SIZE, write-protected, write-cache=on|off,"
+         " removable, encrypted,"
          " quorum, group=GROUP, vendor=TEXT, product=TEXT, revision=TEXT, emulate=FILE, max-transfer=SIZE, thin, full"),
         ("1MiB,lun=x", "lun = 'x' must be a whole number from 0 to 16383"),
         ("1MiB,lun=16384", "lun = 16384 must be 0 to 16383"),
