@@ -206,7 +206,7 @@ class PairStatus:
     - ``suspended_at``: when a failure suspended replication, in Unix seconds; 0 if none did or the time is unknown.
     - ``is_isolated``: the array has dropped the link, because it cannot write to its state directory.
     - ``is_armed_mirror``: the quorum disk has armed itself, so ``state`` is PSUS although its writes are mirrored.
-    - ``is_writing_through``: the array has taken over, and flushes each write until the resync starts.
+    - ``is_writing_through``: the array serves alone, and makes each write durable before it gets GOOD.
     - ``stale_lun_sessions``: the number of sessions that still know the LUN by its previous WWID. Their commands are
       rejected until an operator reattaches their hosts.
     - ``is_name_shared``: the pair's name also selects other pairs. It is not encoded; see :func:`mark_shared_names`.

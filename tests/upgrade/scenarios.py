@@ -186,7 +186,7 @@ async def check_mixed_takeover(sites: UpgradeSites, previous_code: Path, upgrade
         await writer.until_written()
         await writer.verify(survivor)
         status = await survivor.status(ACTIVE_ACTIVE)
-        assert status.role is PairRole.P_VOL and not status.is_writing_through
+        assert status.role is PairRole.P_VOL
 
         await primary.start()
         await sites.until_healthy()

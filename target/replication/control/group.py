@@ -159,7 +159,7 @@ class PairGroup:
 
         if quorum_state.can_arbitrate_alone(replica):
             pair.update_quorum()  # a release or the arming may have waited for the peer
-        if replica.has_auto_failover and replica.dirty.has_unflushed:
+        if replica.dirty.has_unflushed:
             pair.flush_if_standalone()
 
     def on_disk_recovered(self) -> None:

@@ -254,7 +254,9 @@ class PairedVolume(VolumeFilter):
             # Only the local volume is written: it is an S-VOL that was split read-write, or is unpaired.
             if role is PairRole.S_VOL:
                 await self._secondary.write(offset_bytes, length_bytes, data, fua=fua, atomic=atomic, allocate=allocate)
-            elif allocate:
+                return
+
+            if allocate:
                 await replica.volume.write_zeros(offset_bytes, length_bytes)
             elif data is None:
                 await replica.volume.unmap(offset_bytes, length_bytes)
@@ -262,6 +264,8 @@ class PairedVolume(VolumeFilter):
                 await replica.volume.write_atomic(offset_bytes, data)
             else:
                 await replica.volume.write(offset_bytes, data, fua=fua)
+            if was_paired:  # the LU has left the write-through to a pair that was deleted during the wait
+                await local_disk.flush(replica)
         finally:
             replica.host_gate.leave()
 

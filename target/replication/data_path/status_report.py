@@ -11,8 +11,8 @@ from storage_model.pair.record import Restart
 from storage_model.pair.states import Arbiter, PairRole, PairState, Side
 from storage_model.protocol.copy_frames import CopyReport
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState, WorkBytes
-from target.replication.data_path.early_flush import must_write_through
 from target.replication.data_path.host_access import ACCESS_TABLE, Verdict, classify_access
+from target.replication.data_path.write_through import must_write_through
 from target.replication.replica import divergence, failover_state, quorum_state
 
 if TYPE_CHECKING:

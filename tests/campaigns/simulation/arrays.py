@@ -20,6 +20,7 @@ import target.health.monitor
 import target.iscsi.transport
 from storage_model.errors import UserError
 from storage_model.options.address import Address
+from storage_model.options.write_cache import CacheSetting
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import FenceLevel
 from storage_model.process import host_name, tcp
@@ -372,6 +373,7 @@ class SimulatedArray:
                 block_length=BLOCK,
                 quorum=name == "quorum0",
                 ldev=_FIRST_LDEV[self.name] + LUNS[name],
+                write_cache=CacheSetting.ON if features.has_write_cache else None,
             )
             for name in features.pairs
         )

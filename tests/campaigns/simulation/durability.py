@@ -4,6 +4,8 @@ A flush at either array covers each write that any array has acknowledged to tha
 in PAIR since the write, both arrays must have it durably. Otherwise each array must that serves the pair's data, such
 as the survivor of a takeover, even if the flush went to its former primary.
 
+Unless the write cache is on, a plain write must be durable too, if its array has served alone all the while.
+
 A power loss at the right moment is rare, so the checker inspects the page caches instead of waiting for one.
 """
 
@@ -27,6 +29,8 @@ class MirroredWrite(NamedTuple):
     pair: str
     value: int
     mirroring: object
+    alone: dict[str, object]
+    """The period of each array that was serving alone when the write began."""
 
 
 class Durability:
@@ -40,7 +44,7 @@ class Durability:
 
     def begin_write(self, pair: str, value: int) -> MirroredWrite:
         self._order.on_sent(value)
-        return MirroredWrite(pair, value, self.identify_mirroring(pair))
+        return MirroredWrite(pair, value, self.identify_mirroring(pair), self._identify_alone(pair))
 
     def on_write_acknowledged(self, write: MirroredWrite, array: str, *, fua: bool) -> None:
         self._order.on_acknowledged(write.value)
@@ -48,6 +52,34 @@ class Durability:
             self.check([write], array, "a FUA write")
         else:
             self._acknowledged.append(write)
+            self._check_written_through(write)
+
+    def _check_written_through(self, write: MirroredWrite) -> None:
+        alone = self._identify_alone(write.pair)
+        for array in self._arrays:
+            if array.name in alone and alone[array.name] == write.alone.get(array.name):
+                self._journal.outcomes["write-through checked"] += 1
+                if array.disk.volumes[write.pair].is_volatile(write.value):
+                    self._journal.violated(
+                        Invariant.DURABLE_WRITE,
+                        f"{write.pair}: write {write.value} got GOOD while {array.name} served alone, but a power loss"
+                        " there could undo it",
+                    )
+
+    def _identify_alone(self, pair: str) -> dict[str, object]:
+        """Identify the present period of each array whose replica is the only current one, and has no write cache."""
+        periods: dict[str, object] = {}
+        for array in self._arrays:
+            if pair in array.controls and not array.features.has_write_cache:
+                replica = array.controls[pair].replica
+                is_serving = replica.role is PairRole.P_VOL or replica.record.is_s_vol_writable
+                if (
+                    is_serving
+                    and replica.state is not PairState.PAIR
+                    and not (replica.is_fetching or replica.is_fenced)
+                ):
+                    periods[array.name] = replica, replica.record.committed.epoch, replica.state
+        return periods
 
     def begin_flush(self, pair: str) -> list[MirroredWrite]:
         """Return the writes to :meth:`check` if a flush that is sent now returns GOOD."""

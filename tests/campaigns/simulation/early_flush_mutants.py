@@ -1,11 +1,12 @@
-"""Mutants of the early flush of the S-VOL. Each breaks one of its rules, and the simulator must catch it."""
+"""Mutants of the early flush and of the write-through. Each breaks one rule, and the simulator must catch it."""
 
 from collections.abc import Callable
 from math import inf
 from typing import Any
 
+from storage_model.pair.states import PairState
 from storage_model.protocol.link_frames import FlushFlag, Frame, FrameType
-from target.replication.data_path import early_flush, p_vol
+from target.replication.data_path import early_flush, p_vol, write_through
 from target.replication.data_path.early_flush import EarlyFlush
 from target.replication.data_path.s_vol import SecondaryVolume
 from target.replication.replica.peer_state import PeerState
@@ -49,12 +50,25 @@ def _never_was_s_vol(original: Method) -> Method:
 
 
 def _search(is_relevant: Callable[[Features], object]) -> Search:
-    return Search(Invariant.DURABLE_FLUSH, is_relevant)
+    """Return a search of the runs with a write cache, because in the others every survivor writes through."""
+    return Search(Invariant.DURABLE_FLUSH, lambda run: run.has_write_cache and is_relevant(run))
+
+
+def _only_while_suspended(original: Method) -> Method:
+    return lambda replica: original(replica) and replica.state is not PairState.COPY
 
 
 EARLY_FLUSH_MUTANTS = {
+    "lone-site-does-not-write-through": Mutant(
+        (p_vol, "must_write_through", lambda original: early_flush.may_peer_complete_flush),
+        caught_by=Search(Invariant.DURABLE_WRITE, lambda run: not run.has_write_cache),
+    ),
+    "resync-source-does-not-write-through": Mutant(
+        (p_vol, "must_write_through", _only_while_suspended),
+        caught_by=Search(Invariant.DURABLE_WRITE, lambda run: not run.has_write_cache and run.copy_rate),
+    ),
     "survivor-does-not-write-through": Mutant(
-        (p_vol, "must_write_through", lambda original: lambda replica: False),
+        (write_through, "may_peer_complete_flush", lambda original: lambda replica: False),
         caught_by=_search(lambda run: run.twist is Twist.NONE),
     ),
     "early-reply-used-after-later-write": Mutant(

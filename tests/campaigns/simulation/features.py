@@ -94,6 +94,8 @@ class Features:
     """Whether a pair that joins or leaves the group keeps mirroring, instead of being created again."""
     commit_share: float = 0.0
     """Probability that a host flushes after a write, as a database does."""
+    has_write_cache: bool = False
+    """Whether the volumes have their write cache on, so that a site that serves alone need not write through."""
     twist: Twist | None = None
     """If set, the run is one takeover between a host's write and its flush, instead of a fault schedule."""
     # The remaining features apply to active/passive pairs only.
@@ -145,7 +147,11 @@ def is_active_active(seed: int) -> bool:
 
 
 def draw_features(seed: int) -> Features:
-    return _add_commits(_draw_pairs_and_faults(seed), seed)
+    return _add_write_cache(_add_commits(_draw_pairs_and_faults(seed), seed), seed)
+
+
+def _add_write_cache(features: Features, seed: int) -> Features:
+    return replace(features, has_write_cache=Random(f"write cache in {seed}").random() < 0.5)
 
 
 def _add_commits(features: Features, seed: int) -> Features:
@@ -208,7 +214,7 @@ def draw_quorum_features(seed: int) -> Features:
         switches_failover=random.random() < 0.4,
         writes_through=random.random() < 0.4,
     )
-    return _add_commits(features, seed)
+    return _add_write_cache(_add_commits(features, seed), seed)
 
 
 def add_change(features: Features, random: Random) -> Features:

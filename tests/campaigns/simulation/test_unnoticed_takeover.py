@@ -1,20 +1,27 @@
 """A flush at a primary that has not noticed a takeover fails, or covers the host's writes through the survivor."""
 
+from dataclasses import replace
+
 import pytest
 
 from target.replication.data_path import p_vol
 from target.replication.data_path.p_vol import PrimaryVolume
 from tests.campaigns.simulation import unnoticed_takeover
 from tests.campaigns.simulation.event_loop import PROCESS
-from tests.campaigns.simulation.features import Twist, make_takeover_features
+from tests.campaigns.simulation.features import Features, Twist, make_takeover_features
 from tests.campaigns.simulation.run import Result
 from tests.campaigns.simulation.world import run_seed
 
 for_both_kinds = pytest.mark.parametrize("has_cluster", [False, True], ids=["active-active", "quorum"])
 
 
+def make_features(twist: Twist, *, has_cluster: bool) -> Features:
+    """Turn the write cache on, so that only the rule of the early flush makes the survivor write through."""
+    return replace(make_takeover_features(twist, has_cluster=has_cluster), has_write_cache=True)
+
+
 def run_takeovers(twist: Twist, *, has_cluster: bool) -> list[Result]:
-    features = make_takeover_features(twist, has_cluster=has_cluster)
+    features = make_features(twist, has_cluster=has_cluster)
     return [run_seed(seed, features=features) for seed in range(4)]
 
 
@@ -53,7 +60,7 @@ def test_primary_that_was_given_up_while_its_clocks_stood_completes_no_flush(
     twist: Twist, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(unnoticed_takeover, "TWISTS_WITH_RUNNING_CLOCKS", ())
-    features = make_takeover_features(twist, has_cluster=True)
+    features = make_features(twist, has_cluster=True)
 
     for seed in range(60):
         assert not run_seed(seed, features=features).violations

@@ -1,4 +1,4 @@
-"""The copy rate, the copy priority and the verify interval of a volume, as commands set them."""
+"""The copy rate, the copy priority, the verify interval and the write cache of a volume, as commands set them."""
 
 import asyncio
 import json
@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
+from storage_model.release import Release
 from target.runtime.host_load import HostLoad
 from target.runtime.pacer import PacedJob
 from tests.campaigns.simulation.management.steps import BAD_DATA, GOOD_DATA, NEW_DATA, SETTLE_SECONDS, Scenario, fill
@@ -105,6 +106,40 @@ async def high_priority_resync_and_backup_do_not_yield(world: World) -> None:
             assert len(paced) == paced_count
 
 
+async def write_cache_decides_whether_a_lone_copy_writes_through(world: World) -> None:
+    async def is_durable(name: str, data: bytes) -> bool:
+        store = world.sites["berlin"].array.volumes[name].store
+        with patch.object(store, "write", wraps=store.write) as write:
+            await fill(world, name, data)
+        return any(call.kwargs.get("fua") for call in write.call_args_list)
+
+    assert not await is_durable("solo", NEW_DATA)  # the host is on this machine
+    assert "write cache off" in await world.must("volume set solo --write-cache off")
+    assert await is_durable("solo", BAD_DATA)
+
+    await world.must("pair split log")
+    assert await is_durable("log", NEW_DATA)
+    await world.must("volume set log --write-cache on", "paris")
+    assert not await is_durable("log", BAD_DATA)
+
+    await world.sites["berlin"].stop()
+    await world.sites["berlin"].start_and_wait()
+    await asyncio.sleep(SETTLE_SECONDS)
+    assert await is_durable("solo", NEW_DATA) and not await is_durable("log", NEW_DATA)
+
+
+async def write_cache_of_a_replica_is_refused_until_the_peer_is_upgraded(world: World) -> None:
+    with patch.object(world.sites["berlin"].array.peer.release, "latest", Release("0.6.0", (10,))):
+        for line in ("volume set log", "volume add new 1M --active-passive"):
+            reply = await world.pairvol(f"{line} --write-cache on")
+            assert reply.status and "upgrade paris first" in reply.error, reply
+        await world.must("volume set solo --write-cache on")
+        await world.must("volume set log --copy-rate 1M")
+
+    await world.must("volume add new 1M --active-passive --write-cache on")
+    assert await read_tuning(world, "new", "paris") == {"write_cache": "on"}
+
+
 async def wrong_tuning_is_refused(world: World) -> None:
     add = "volume add new 1M --active-passive"
     await world.must(f"{add} --copy-rate 1M")
@@ -133,6 +168,8 @@ async def wrong_tuning_is_refused(world: World) -> None:
         only_the_name_of_a_group_tunes_all_its_volumes,
         local_volume_of_a_replicated_group_is_tuned,
         high_priority_resync_and_backup_do_not_yield,
+        write_cache_decides_whether_a_lone_copy_writes_through,
+        write_cache_of_a_replica_is_refused_until_the_peer_is_upgraded,
         wrong_tuning_is_refused,
     ],
 )

@@ -1,4 +1,4 @@
-"""A commit takes one round trip, and a survivor writes through for as long as its peer may use an early reply."""
+"""A commit takes one round trip. A survivor with a write cache writes through while its peer may use an early reply."""
 
 import asyncio
 import logging
@@ -9,6 +9,7 @@ import pytest
 
 from initiator_shim.named_commands import build_command
 from storage_model.errors import CheckCondition
+from storage_model.options.write_cache import CacheSetting
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.link_frames import FlushFlag, Frame, FrameType
 from storage_model.protocol.pair_json import pair_as_json
@@ -16,11 +17,13 @@ from storage_model.protocol.pair_status import PairStatus
 from storage_model.standards.scsi_pages import unmap_parameter_list
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure, VolumeError, Writes
+from target.catalog.tuning import Tuning
 from target.management.pair_control.display import PairUnit, format_owners
 from target.replication.control import votes
 from target.replication.data_path.early_flush import MAX_FLUSH_ROUND_TRIPS, MAX_REPLY_AGE_SECONDS
 from target.replication.failover import monitor
 from target.replication.replica import failover_state
+from target.scsi.local_unit import LocalUnit
 from target.testing.harness.waiting import wait_until
 from target.volumes.flush_predictor import MIN_CONFIDENCE
 from tests.support.cdbs import write_cdb
@@ -44,6 +47,7 @@ CHANGES = {
 @pytest.fixture
 async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Pair]:
     """An active/active pair whose primary A has learnt that its host flushes after each write."""
+    monkeypatch.setattr(LocalUnit, "get_tuning", lambda unit: Tuning(write_cache=CacheSetting.ON))
     monkeypatch.setattr(monitor, "IDLE_FLUSH_SECONDS", 1e6)  # only hosts flush
     pair = ActiveActive()
     pair.enable_fast_path()
@@ -90,15 +94,15 @@ async def until_standalone(pair: Pair, site: Site) -> None:
 
 
 async def writes_through(pair: Pair, site: Site) -> bool:
-    """Return True if a write at ``site`` is flushed before its GOOD. The status must say the same."""
+    """Return True if a write at ``site`` is durable before its GOOD. The status must say the same."""
     await pair.quiet()
     await write_with_retry(pair, site, 9, "first")
     site.disk.volume.calls.clear()
     await write_with_retry(pair, site, 9, "second")
 
-    is_flushed = bool(site.disk.volume.calls_of("flush"))
-    assert site.control.status().is_writing_through == is_flushed
-    return is_flushed
+    is_durable = site.disk.volume.calls_of("write")[-1].fua
+    assert site.control.status().is_writing_through == is_durable
+    return is_durable
 
 
 # The gain
@@ -230,13 +234,14 @@ async def test_change_at_a_survivor_is_durable(pair: Pair, name: str) -> None:
     assert read_after_power_cut(pair.b) != "old"
 
 
-async def test_write_at_a_survivor_fails_if_its_flush_fails(pair: Pair) -> None:
+async def test_unmap_at_a_survivor_fails_if_its_flush_fails(pair: Pair) -> None:
     await fail_over(pair, pair.b)
     pair.b.disk.volume.fail("flush", times=1)
-    assert not await write(pair.b, 1, "not durable")
+    assert (await execute(pair.b, *CHANGES["UNMAP"])).status is ScsiStatus.CHECK_CONDITION
 
 
-async def test_survivor_of_a_forced_takeover_writes_through() -> None:
+async def test_survivor_of_a_forced_takeover_writes_through(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LocalUnit, "get_tuning", lambda unit: Tuning(write_cache=CacheSetting.ON))
     async with Pair(quorum=False) as pair:
         await pair.mirror()
         await learn_commits(pair)

@@ -7,10 +7,12 @@ from unittest.mock import patch
 import pytest
 
 from storage_model.errors import CheckCondition
+from storage_model.options.write_cache import CacheSetting
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.volume import Buffer, MediumFailure, NotReady, ReplicationRefused, VolumeError
+from target.catalog.tuning import Tuning
 from target.replication.data_path.host_access import AccessCase, classify_access
 from target.replication.replica import local_disk
 from target.volumes.memory_volume import MemoryVolume
@@ -169,8 +171,8 @@ async def test_replica_that_lost_writes_stays_failed_after_restart(pair: LosingP
     await pair.mirror()
     assert await pair.a.write(7, "acknowledged")
     site = pair.site(bad)
+    pair.volumes[bad].bad = True  # first, because a primary flushes when it loses its peer
     await pair.disconnect()
-    pair.volumes[bad].bad = True
     assert await outcome(site.volume.flush()) is MediumFailure
     pair.volumes[bad].bad = False
     await site.crash()
@@ -208,6 +210,7 @@ async def test_forced_resync_still_detects_unreported_loss(pair: LosingPair) -> 
     assert await pair.a.write(7, "acknowledged")
     await pair.disconnect()
     await pair.connect()
+    await pair.volumes["a"].write(7 * BLOCK, block("cached"))  # the suspension has flushed the host's write
     pair.volumes["a"].error_pending = True
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL, force=True)
     await pair.quiet()
@@ -335,6 +338,7 @@ async def test_swap_in_doubt_does_not_let_a_disk_serve_that_has_failed_since(pai
 async def test_resync_from_source_that_lost_writes_suspends_pair(pair: LosingPair) -> None:
     await pair.mirror()
     await pair.a.do(PairVerb.SPLIT)
+    pair.a.lu.tuning = Tuning(write_cache=CacheSetting.ON)
     assert await pair.a.write(7, "acknowledged")
     pair.volumes["a"].bad = True
     assert await outcome(pair.a.volume.flush()) is MediumFailure
@@ -409,6 +413,7 @@ async def test_read_before_the_loss_is_recorded_does_not_return_old_data(pair: L
 
 async def test_failed_p_vol_continues_if_the_s_vol_is_stale() -> None:
     async with LosingPair(FenceLevel.NEVER) as pair:
+        pair.a.lu.tuning = Tuning(write_cache=CacheSetting.ON)  # otherwise it would have no write to lose
         await pair.mirror()
         await pair.disconnect()
         assert await pair.a.write(8, "only here")
