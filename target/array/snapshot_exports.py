@@ -235,6 +235,7 @@ class SnapshotExports:
             make_export_identity(export),
             write_protected=not export.is_writable,
             physical_block_length=origin.config.physical_block_length,
+            tuning=origin.unit.tuning,
         )
 
         unit.is_snapshot = True
