@@ -187,6 +187,7 @@ async def check_mixed_takeover(sites: UpgradeSites, previous_code: Path, upgrade
         await writer.verify(survivor)
         status = await survivor.status(ACTIVE_ACTIVE)
         assert status.role is PairRole.P_VOL
+        assert status.is_writing_through == (survivor is upgraded)
 
         await primary.start()
         await sites.until_healthy()
