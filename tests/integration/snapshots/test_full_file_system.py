@@ -131,6 +131,23 @@ async def test_disk_fills_at_one_site_and_then_at_both(
         assert await read_all(berlin, "db") == [b"b" * SIZE_BYTES]
 
 
+async def test_site_that_filled_first_takes_over_again_once_only_it_has_room(sites: ManagedSites) -> None:
+    berlin = sites.berlin
+    paris = sites.paris
+    await berlin.manage("volume add", name="db", size=str(SIZE_BYTES), mode="active/active")
+    await wait_until_in_sync(sites)
+    for site, value in ((berlin, b"a"), (paris, b"b")):
+        assert await overwrite(berlin, value) == GOOD
+        await site.manage("snapshot create", name="db", snapshot="kept", site=site.site)
+        fill(site, RESERVE_BYTES + 2 * MIB)
+    assert await overwrite(paris, b"c") == NO_SPACE
+
+    (berlin.state / "filler").unlink()
+    await wait_until_in_sync(sites)
+    assert await overwrite(berlin, b"d") == GOOD
+    assert await list_snapshots(berlin) == await list_snapshots(paris) == {"kept": "valid"}
+
+
 @pytest.mark.parametrize(("full_site", "fence", "sense"), [("berlin", "never", NO_SPACE), ("paris", "data", "7/2700")])
 async def test_volume_that_needs_the_full_site_continues_after_a_deletion(
     sites: ManagedSites, full_site: str, fence: str, sense: str

@@ -62,8 +62,9 @@ class SitesWithBystander(Installation):
         self.confirmed += warning
         if re.search(r"\b(writes|data)\b", warning):
             self.db.contents.allow_older()
+        is_announced = "snapshot" in warning.replace("no snapshot keeps", "")  # that is about the volume's data
         for snapshot in self.snapshots:
-            snapshot.may_be_lost |= "snapshot" in warning and snapshot.volume is self.db
+            snapshot.may_be_lost |= is_announced and snapshot.volume is self.db
 
     async def take_snapshot(self, volume: Volume, name: str, site: ManagedSite) -> None:
         await self.must(site, f"snapshot create {volume.name} {name}")
