@@ -384,7 +384,11 @@ def _format_moved(result: VolumeMoveResult) -> str:
 
 
 def _add_accept_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="NAME", help="the offline volume, or a local one that has lost writes")
+    parser.add_argument(
+        "name",
+        metavar="NAME",
+        help="an offline volume, one whose file was touched, or a local one that has lost writes",
+    )
     parser.add_argument(
         "--same-data", action="store_true", help="the store has the right data: keep the WWID and the snapshots"
     )
