@@ -53,6 +53,15 @@ async def test_write_fails_until_a_snapshot_is_deleted(kind: SnapshotKind) -> No
     assert await bench.read_values(2) == {block(1)}
 
 
+async def test_cause_of_the_failing_writes_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    bench = await make_bench()
+    bench.store.is_full = True
+    for _ in range(2):
+        with pytest.raises(SpaceExhausted):
+            await bench.volume.write(REGION_BYTES, block(4))
+    assert caplog.text.count("volume v: writes fail while its snapshots have no room: the disk is full") == 1
+
+
 @pytest.mark.parametrize("capacity", [2, 4])
 async def test_concurrent_copies_use_all_the_room_and_no_more(capacity: int) -> None:
     await (bench := SmallDisk()).start_with(capacity)
