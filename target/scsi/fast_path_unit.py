@@ -69,10 +69,11 @@ class FastPathUnit:
         self.block_count = lu.block_count
         self.max_transfer_bytes = lu.max_transfer_bytes
         self.is_writable = is_writable
-        self.is_write_through = lu.must_write_through(nexus)
         self.host_load = host_load
         self.io_stats = lu.io_stats
         self.can_read_now, self.can_write_now = (True, True) if lu.pair is None else lu.pair.local_access
+        # Only a paired volume cannot write at once, and its replica decides for itself. This saves calls.
+        self.is_write_through = lu.must_write_through(nexus) if self.can_write_now else lu.is_write_through
 
     def note_run(self, count: int, length_bytes: int, *, writes: bool) -> None:
         """Count a run of commands for the pacer, fairness and health. ``length_bytes`` is the transfer of the first."""
