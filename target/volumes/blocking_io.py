@@ -81,7 +81,8 @@ class BlockingIo:
         except OSError as error:
             raise to_volume_error(error, self._file.path, writes=True, offset_bytes=offset_bytes + done) from error
         finally:
-            self._file.note_change(offset_bytes, len(data))
+            if self._file.on_changed is not None:
+                self._file.note_change(offset_bytes, len(data))
 
     def retry_if_full(self, write: Callable[..., _T], *arguments: object) -> _T:
         """Call ``write``, which raises OSError, and once more if freeing space may help."""

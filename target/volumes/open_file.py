@@ -49,7 +49,7 @@ class OpenFile:
         ``StalePages`` is a member too, while it has pages to evict, and so are a dead ``FileHandle`` and a read.
         """
         self.on_changed: Callable[[int, int], None] | None = None
-        """Set only while a deleted file is being rescued."""
+        """Set only while a deleted file is being rescued. Writers test it first, which saves them a Python call."""
 
     def note_change(self, offset_bytes: int, length_bytes: int) -> None:
         """Report a change that has ended, even with an error, to :attr:`on_changed`. Thread-safe."""

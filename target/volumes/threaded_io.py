@@ -71,7 +71,8 @@ class ThreadedIo:
             try:
                 work()
             finally:
-                self._file.note_change(offset_bytes, length_bytes)
+                if self._file.on_changed is not None:
+                    self._file.note_change(offset_bytes, length_bytes)
                 self.durable_writes.discard(work)  # here, because the thread outlasts an aborted command
 
         self._handle.raise_if_dead()
@@ -120,5 +121,6 @@ class ThreadedIo:
         try:
             work()
         finally:
-            self._file.note_change(offset_bytes, length_bytes)
+            if self._file.on_changed is not None:
+                self._file.note_change(offset_bytes, length_bytes)
             del self.changing_since[work]
