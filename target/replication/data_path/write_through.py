@@ -1,4 +1,4 @@
-"""The rule by which a replica makes each host write durable before it gets GOOD.
+"""The rule by which a replica makes each host write durable before it gets GOOD. [C]
 
 A write gets GOOD only when it is on stable storage or on two replicas that are in sync. Its host outlives a power loss
 here, and would not repeat it. The target of a resync does not count, because the next resync would overwrite it with

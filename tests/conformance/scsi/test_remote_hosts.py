@@ -2,8 +2,6 @@
 
 import pytest
 
-from initiator_shim.named_commands import build_command
-from storage_model.standards.scsi_pages import unmap_parameter_list
 from storage_model.standards.scsi_sense import SenseKey
 from target.emulator.faults.write_cache import WriteCache
 from target.scsi.unit.lun_mask import LunMask
@@ -18,10 +16,10 @@ CHANGES = {
     "WRITE(10)": (WRITE, NEW),
     "WRITE of part of a block": (WRITE, NEW[:100]),
     "ORWRITE": ("8b 00 0000000000000000 00000001", b"\xff" * BLOCK),
-    "COMPARE AND WRITE": (build_command("COMPARE AND WRITE", lba=0, blocks=1).cdb, OLD + NEW),
-    "WRITE SAME": (build_command("WRITE SAME(16)", lba=0, blocks=2).cdb, NEW),
-    "WRITE SAME of zeros": (build_command("WRITE SAME(16)", lba=0, blocks=2).cdb, bytes(BLOCK)),
-    "UNMAP": (build_command("UNMAP", parameter_list_length=24).cdb, unmap_parameter_list([(0, 1)])),
+    "COMPARE AND WRITE": ("89 00 0000000000000000 000000 01", OLD + NEW),
+    "WRITE SAME": ("93 00 0000000000000000 00000002", NEW),
+    "WRITE SAME of zeros": ("93 00 0000000000000000 00000002", bytes(BLOCK)),
+    "UNMAP": ("42 00 00000000 00 0018", bytes.fromhex("0016 0010 00000000 0000000000000000 00000001 00000000")),
 }
 
 
