@@ -55,7 +55,7 @@ class AccessCase(Enum):
     ISOLATED = "failover-ready replica, while its array cannot write to the state directory"
     QUARANTINED = "quarantined replica, or the active/active S-VOL of one"
     RESTORING = "replica whose resync image is being restored after a forced takeover"
-    UNCHECKED = "replica whose reopened store is being compared with the peer's"
+    UNCHECKED = "replica whose reopened store is being checked"
 
 
 class Verdict(Enum):
