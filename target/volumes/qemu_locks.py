@@ -12,10 +12,13 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.shell import format_command
+from target.volumes.file_system import read_file_system_type
 
 _USES, _DENIES = 100, 200
 _READ, _WRITE, _RESIZE = 0, 1, 3
 """The bit numbers of BLK_PERM_CONSISTENT_READ, BLK_PERM_WRITE and BLK_PERM_RESIZE."""
+_SMB_MAGICS = 0xFF534D42, 0xFE534D42
+"""SMB enforces its locks, so that a shared one would fail the holder's own writes to the first block."""
 _FLOCK = struct.Struct("hhqqi0q")  # struct flock: type, whence, start, length, process ID
 
 
@@ -24,6 +27,9 @@ def lock_against_qemu(descriptor: int, path: Path, *, read_only: bool) -> None:
 
     They can still read a ``read_only`` store. For any other, raises UserError if one of them is writing it.
     """
+    if read_file_system_type(descriptor) in _SMB_MAGICS:
+        return
+
     used = (_READ,) if read_only else (_READ, _WRITE)
     with suppress(OSError):
         # Lock first and test afterwards, as QEMU does, so that two programs cannot both miss each other.
