@@ -14,6 +14,7 @@ from time import monotonic
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.process.atomic_files import sync_parent_directory
+from storage_model.snapshot import compute_reserve_bytes
 from target.volumes.file_system import PAGE_BYTES, FileExtents, count_allocated_bytes, punch_hole
 
 log = logging.getLogger("pairvol.array")
@@ -118,7 +119,9 @@ class LiveCopy:
         """Raise ENOSPC if ``needed_bytes`` would take the space that the copy spares. Blocks."""
         if self.should_spare_space:
             space = os.fstatvfs(self._descriptor)
-            spared_bytes = min(_MAX_SPARED_BYTES, space.f_blocks * space.f_frsize // _SPARED_SHARE)
+            total_bytes = space.f_blocks * space.f_frsize
+            snapshot_bytes = 2 * compute_reserve_bytes(total_bytes)  # snapshots stop copying at their reserve
+            spared_bytes = max(min(_MAX_SPARED_BYTES, total_bytes // _SPARED_SHARE), snapshot_bytes)
             if space.f_bavail * space.f_frsize < needed_bytes + spared_bytes:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
