@@ -296,6 +296,7 @@ async def add_replicated(sites: ManagedSites, server: FileServer, mode: str, cre
         ("active/passive", "berlin", "none"),
         ("active/passive", "berlin", "read"),
         ("active/passive", "berlin", "unflushed write"),
+        ("active/passive", "berlin", "failed write"),
         ("active/passive", "paris", "none"),
         ("active/active", "berlin", "none"),
         ("active/active", "paris", "none"),
@@ -317,6 +318,9 @@ async def test_replica_that_returns_without_flushed_writes_never_serves_them_old
     await server.crash()
     if activity == "read":
         await try_read(session, FAR_LBA)
+    if activity == "failed write":  # into a region with a flushed write, which a resync must not undo
+        await wait_for_health(berlin, IS_GONE, within=30)
+        assert await send(session, write_cdb(UNSAMPLED_LBAS[0] + 8, 8), NEW) != 0
     overwrite(file, older)
     await server.start()
 
