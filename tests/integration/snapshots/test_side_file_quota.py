@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.volume import Buffer, SpaceExhausted, VolumeError
+from storage_model.volume import Buffer, SpaceExhausted
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.file_store import SideFileDirectory
 from target.snapshots.side_file import SideFile, side_file_bytes
@@ -67,11 +67,17 @@ async def test_copy_fails_if_the_flush_of_another_has_lost_its_data(store: SideF
 
     interception = patch.object(file, "write", write_and_fail_another)
     interception.start()
-    with pytest.raises(VolumeError):
+    with pytest.raises(SpaceExhausted):
         await side_file.store({0: OLD[:REGION_BYTES]})
     assert not side_file.regions
-    with pytest.raises(VolumeError):
-        await file.close()
+
+    # Both copies have failed, so nothing needs the lost data, and the file is usable when there is room again.
+    await side_file.store({1: OLD[:REGION_BYTES]})
+    reloaded = SideFile(file, record)
+    await reloaded.load()
+    assert 0 not in reloaded and 1 in reloaded
+    assert await reloaded.read(1) == OLD[:REGION_BYTES]
+    await file.close()
 
 
 async def test_side_file_is_never_flushed_early(store: SideFileDirectory) -> None:
