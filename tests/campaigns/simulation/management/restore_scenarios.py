@@ -875,7 +875,9 @@ async def _interrupt_each_step(world: World, name: str) -> None:
     await berlin.stop()
     damaged = read_image(berlin.disk.root)
     del damaged[f"{name}.img"]
+    callbacks_per_step = world.loop.max_callbacks  # the guard is against a spin, and not against many steps
     for step in count(1):
+        world.loop.max_callbacks = world.loop.handled + callbacks_per_step
         berlin.disk.replace_contents(damaged)
         berlin.start()
         await asyncio.sleep(START_SECONDS)
