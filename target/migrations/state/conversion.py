@@ -122,7 +122,7 @@ class StateConversion:
         if not self.has_table(table):
             return
         query = f"SELECT rowid, {column} FROM {table} WHERE {column} IS NOT NULL"  # noqa: S608 - constants of a step
-        update = f"UPDATE {table} SET {column} = ? WHERE rowid = ?"  # noqa: S608
+        update = f"UPDATE {table} SET {column} = ? WHERE rowid = ?"  # noqa: S608 - constants of a step
         for row, text in self.database.execute(query).fetchall():
             self.database.execute(update, (encode(convert(json.loads(text))), row))
 
