@@ -122,7 +122,7 @@ class FrozenVersion:
 
 PREVIOUS_VERSION = FrozenVersion.of(PREVIOUS_RELEASE)
 COMING_VERSION = FrozenVersion.of(RELEASE)
-"""The directory that ``tests.upgrade.freeze`` creates. It does not exist until the release is prepared."""
+"""The directory that ``tests.upgrade.freeze`` writes. It has no formats until the release is prepared."""
 ALL_VERSIONS = [FrozenVersion(each.parent) for each in sorted(VERSIONS_DIRECTORY.glob("*/state.tar.gz"))]
 
 

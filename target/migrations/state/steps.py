@@ -8,6 +8,7 @@ import os
 import sqlite3
 from collections.abc import Callable
 from importlib import import_module
+from itertools import pairwise
 from pathlib import Path
 
 from target.migrations.chain import Chain
@@ -20,8 +21,8 @@ def _step_to(number: int) -> Callable[[StateConversion], None]:
 
 
 STATE_CHAIN = Chain[StateConversion](
-    latest=9,
-    steps={0: _step_to(1), 1: _step_to(2), 2: _step_to(4), 4: _step_to(7), 7: _step_to(8), 8: _step_to(9)},
+    latest=10,
+    steps={old: _step_to(new) for old, new in pairwise((0, 1, 2, 4, 7, 8, 9, 10))},
 )
 
 
