@@ -43,8 +43,8 @@ def answer(monkeypatch: pytest.MonkeyPatch, *results: Result) -> LinuxDisk:
     return LinuxDisk(Path(os.devnull))
 
 
-def test_command_is_repeated_after_a_unit_attention(monkeypatch: pytest.MonkeyPatch) -> None:
-    disk = answer(monkeypatch, UNIT_ATTENTION, UNIT_ATTENTION, Result())
+def test_command_is_repeated_after_an_abort_or_a_unit_attention(monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = answer(monkeypatch, Result(ScsiStatus.TASK_ABORTED), UNIT_ATTENTION, UNIT_ATTENTION, Result())
 
     assert disk.execute(CDB, data_in_length=4) == b"dddd"
 
