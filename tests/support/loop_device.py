@@ -1,6 +1,8 @@
 """Loop devices, which give tests a real block device, and a file system on one that a test can freeze."""
 
+import fcntl
 import os
+import struct
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
@@ -10,6 +12,8 @@ from pathlib import Path
 import pytest
 
 LOOP_BYTES = 8 << 20
+_FS_IOC_SHUTDOWN = 0x8004587D
+_NO_LOG_FLUSH = struct.pack("I", 2)
 
 AttachLoop = Callable[..., Path]
 """Function that attaches another loop device to the same file; its arguments are passed to losetup."""
@@ -92,3 +96,12 @@ def frozen(fsfreeze: str, directory: Path) -> Iterator[None]:
         yield
     finally:
         subprocess.run([fsfreeze, "--unfreeze", directory], check=True)
+
+
+def shut_down_file_system(directory: Path) -> None:
+    """Stop an ext4 as a fatal error does. All I/O then fails with EIO, and its cache never reaches the disk. Blocks."""
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        fcntl.ioctl(descriptor, _FS_IOC_SHUTDOWN, _NO_LOG_FLUSH)
+    finally:
+        os.close(descriptor)

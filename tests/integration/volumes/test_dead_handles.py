@@ -1,7 +1,6 @@
 """A store whose handle has died is reopened, with real arrays on a FUSE mount or a file system that is shut down."""
 
 import asyncio
-import fcntl
 import os
 import shlex
 import signal
@@ -21,7 +20,7 @@ from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import read_cdb, write_cdb
 from tests.support.health import list_commands
 from tests.support.health_waits import has_advice, has_finding, has_text, is_healthy, wait_for_health
-from tests.support.loop_device import MakeDevice, memory_devices  # noqa: F401 (a fixture)
+from tests.support.loop_device import MakeDevice, memory_devices, shut_down_file_system  # noqa: F401 (a fixture)
 from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 
 pytestmark = pytest.mark.slow
@@ -36,8 +35,6 @@ FLUSH = bytes([0x35, *bytes(9)])
 RESERVE = bytes([0x16, *bytes(5)])
 WRITE_ATOMIC = struct.pack(">BxQxxHxx", 0x9C, 0, 8)
 RESERVATION_CONFLICT = 0x18
-FS_IOC_SHUTDOWN = 0x8004587D
-NO_LOG_FLUSH = struct.pack("I", 2)
 IS_GONE = has_text("the file system or device of the store at berlin is gone")
 
 
@@ -431,9 +428,7 @@ async def test_file_system_that_was_shut_down_can_be_mounted_again(
         assert await send(session, WRITE_ATOMIC, OLD) == 0
         assert await send(session, write_cdb(0, 8), NEW) == 0
 
-        descriptor = os.open(disk, os.O_RDONLY)
-        await asyncio.to_thread(fcntl.ioctl, descriptor, FS_IOC_SHUTDOWN, NO_LOG_FLUSH)
-        os.close(descriptor)
+        await asyncio.to_thread(shut_down_file_system, disk)
 
         async def try_unmount() -> bool:
             return (await run_to_end(["umount", str(disk)], TIMEOUT_SECONDS))[0] == 0

@@ -1,12 +1,16 @@
 """The Linux initiator and common administration tools against one array."""
 
 import asyncio
+import signal
+import uuid
 from collections.abc import Callable, Coroutine
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
 
 from target.testing.harness.arrays import ArrayProgram
+from tests.support.loop_device import MakeDevice, memory_devices, shut_down_file_system  # noqa: F401 (a fixture)
 from tests.support.management import reattach
 from tests.system.linux.guest import Guest, StepFailed
 from tests.system.linux.linux_array import BLOCKS_4096, DATA, GROWING, PORTAL, SECOND_PORTAL, TARGET, UNITS, LinuxArray
@@ -217,6 +221,43 @@ async def test_array_restart_under_io(guest: Guest, array: LinuxArray) -> None:
         await array.start()
 
     await survive(guest, restart, 2)
+
+
+async def test_power_cut_of_the_array_loses_no_unflushed_write(
+    guest: Guest, network: Network, make_device: MakeDevice, tmp_path: Path, require_tool: Callable[[str], str]
+) -> None:
+    """the array's machine loses power between a host's O_DIRECT writes and its fsync: no data is missing"""
+    device = str(make_device(256))
+    disk = tmp_path / "disk"
+    boot_id = tmp_path / "boot_id"
+    show_boot_id = 'mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@"'
+    machine = network.inside("unshare", "--mount", "sh", "-c", show_boot_id, str(boot_id))
+    portal = f"{HOST_ADDRESS}:3282"
+    options = "--portal", portal, "--state-dir", str(disk / "state"), "--volume", "64MiB", "--access", "initiator=*"
+    array = ArrayProgram(tmp_path, *options, name="array", wrapper=machine)
+
+    async def power_on() -> None:
+        boot_id.write_text(f"{uuid.uuid4()}\n")
+        await network.run("mount", "--mkdir", "-o", "commit=300", device, str(disk))  # no commit saves data by chance
+        await array.start()
+
+    async def cut_power() -> None:
+        array.process.send_signal(signal.SIGSTOP)  # or the array would see the errors of its disk
+        await asyncio.to_thread(shut_down_file_system, disk)
+        await array.kill()
+        await network.run("umount", str(disk))
+
+    await network.run(require_tool("mkfs.ext4"), "-q", device)
+    async with AsyncExitStack() as cleanup:
+        cleanup.push_async_callback(network.run, "umount", "--lazy", str(disk))
+        cleanup.push_async_callback(array.stop)
+        await power_on()
+        step = await guest.start("power_cut.sh", {"TARGET": array.iqn, "PORTAL": portal})
+        await step.announces("written")
+        await cut_power()
+        await power_on()
+        await step.tell("restarted")
+        await step.ended()
 
 
 async def test_dropped_connection_under_io(guest: Guest, array: LinuxArray, network: Network) -> None:

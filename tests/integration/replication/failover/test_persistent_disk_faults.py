@@ -4,9 +4,7 @@ Run with ``-rP`` to see the measured times.
 """
 
 import asyncio
-import fcntl
 import os
-import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -25,13 +23,11 @@ from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import pr_out_cdb, write_cdb
 from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of
-from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
+from tests.support.loop_device import PAGE, freezable_disk, frozen, shut_down_file_system  # noqa: F401 - a fixture
 from tests.support.witness_process import WitnessProcess
 
 LIMIT_SECONDS = {"full": 5.0, "failing": 5.0, "frozen": 15.0}
 _REGION_BLOCKS = 128
-_EXT4_IOC_SHUTDOWN = 0x8004587D
-_WITHOUT_FLUSH = 2
 _OWN_KEY = 1
 _VICTIM_KEY = 2
 
@@ -50,9 +46,7 @@ def full(directory: Path) -> Iterator[None]:
 @contextmanager
 def failing(directory: Path) -> Iterator[None]:
     """Shut the file system down, as the kernel does after a fatal error: all I/O then fails with EIO."""
-    descriptor = os.open(directory, os.O_RDONLY)
-    fcntl.ioctl(descriptor, _EXT4_IOC_SHUTDOWN, _WITHOUT_FLUSH.to_bytes(4, sys.byteorder))
-    os.close(descriptor)
+    shut_down_file_system(directory)
     yield
 
 
