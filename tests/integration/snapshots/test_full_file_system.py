@@ -12,6 +12,7 @@ import pytest
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from storage_model.snapshot import compute_reserve_bytes
 from storage_model.standards.scsi_sense import SenseKey, decode_sense
+from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.waiting import wait_until
 from tests.support.backups import SECONDS, find_volume, read_all, small_file_system
 from tests.support.cdbs import write_cdb
@@ -41,8 +42,8 @@ def fill(site: ManagedSite, free_bytes: int) -> None:
         file.write(bytes(shutil.disk_usage(site.state).free - free_bytes))
 
 
-async def overwrite(site: ManagedSite, value: bytes) -> str:
-    """Write the whole volume, with a host's retries. Return GOOD, or the sense of the first write that fails."""
+async def overwrite(site: ManagedSite, value: bytes, length_bytes: int = SIZE_BYTES) -> str:
+    """Write the volume, with a host's retries. Return GOOD, or the sense of the first write that fails."""
     lun = (await find_volume(site, "db"))["lun"]
     session = await site.admin_session()
 
@@ -51,12 +52,14 @@ async def overwrite(site: ManagedSite, value: bytes) -> str:
         outcome = await execute_with_ua_retry(session, lun, cdb, value * MIB, 0, SECONDS)
         if outcome.status == 0:
             return GOOD
+        if outcome.status == ScsiStatus.BUSY:  # during a failover
+            return ""
         sense = decode_sense(outcome.sense)
         is_retried = sense.sense_key in (SenseKey.NOT_READY, SenseKey.ABORTED_COMMAND)
         return "" if is_retried else f"{sense.sense_key:x}/{sense.asc_ascq:04x}"
 
     try:
-        for offset in range(0, SIZE_BYTES, MIB):
+        for offset in range(0, length_bytes, MIB):
             if (result := await wait_until(partial(write, offset), within=SECONDS, what="a write")) != GOOD:
                 return result
         return GOOD
@@ -87,7 +90,7 @@ async def wait_until_in_sync(sites: ManagedSites) -> None:
         ("active/passive", "paris", 0),
     ],
 )
-async def test_disk_fills_at_one_site_and_then_at_both(
+async def test_disk_fills_at_one_site_and_then_at_both_before_a_failover(
     sites: ManagedSites, mode: str, first: str, free_bytes: int
 ) -> None:
     berlin = sites.berlin
@@ -123,8 +126,22 @@ async def test_disk_fills_at_one_site_and_then_at_both(
     assert await overwrite(other, b"e") == GOOD
     await wait_until_in_sync(sites)
     assert await read_all(berlin, "db") == [b"e" * SIZE_BYTES]
+
+    # The site that filled first has caught up, so it can take over.
+    await other.kill()
+    if mode == "active/passive":
+        assert (await full.cli("pair", "takeover", "db", "--force")).status == 0
+    assert await overwrite(full, b"f", length_bytes=MIB) == GOOD
+    assert await read_all(full, "db") == [b"f" * MIB + b"e" * (SIZE_BYTES - MIB)]
+
     for site in both:
         (site.state / "filler").unlink()
+    await other.start()
+    await sites.linked()
+    if mode == "active/passive":
+        assert (await full.cli("pair", "resync", "db", "--from", full.site, "--wait", "--force")).status == 0
+        assert (await full.cli("pair", "swap", "db", "--force")).status == 0
+    await wait_until_in_sync(sites)
     for site in both:
         await site.manage("snapshot restore", name="db", snapshot="new", site=site.site, force=True)
         await wait_until_in_sync(sites)
