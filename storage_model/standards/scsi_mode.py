@@ -37,6 +37,8 @@ CACHING_WCE = (2, 0x04)
 CONTROL_D_SENSE = (2, 0x04)
 CONTROL_SWP = (4, 0x08)
 """The (byte offset, bit mask) in their mode pages of WCE, D_SENSE and SWP, which MODE SELECT may change."""
+CONTROL_TAS = (5, 0x40)
+"""The position of TAS. If it is set, a command that another I_T nexus aborts gets TASK ABORTED (SAM-5 5.6)."""
 
 
 class ModeField(Enum):
@@ -56,7 +58,7 @@ class ModeField(Enum):
     QERR = (ModePage.CONTROL, 3, 0x06)
     UA_INTLCK_CTRL = (ModePage.CONTROL, 4, 0x30)
     SWP = (ModePage.CONTROL, *CONTROL_SWP)
-    TAS = (ModePage.CONTROL, 5, 0x40)
+    TAS = (ModePage.CONTROL, *CONTROL_TAS)
     DEXCPT = (ModePage.INFORMATIONAL_EXCEPTIONS, 2, 0x08)
     MRIE = (ModePage.INFORMATIONAL_EXCEPTIONS, 3, 0x0F)
 
@@ -105,8 +107,8 @@ MODE_PAGES: Sequence[ModePageLayout] = (
     # SBC-3 6.5.6: the write-back cache is enabled, so hosts must use SYNCHRONIZE CACHE or FUA.
     _layout(ModePage.CACHING, "04", 20, CACHING_WCE),
     # SPC-4 7.5.8: QUEUE ALGORITHM MODIFIER 1 (SIMPLE commands may be reordered), QERR 0, unlimited busy timeout. TAS is
-    # fixed at 0, so a nexus learns of tasks aborted by another through a unit attention.
-    _layout(ModePage.CONTROL, "00100000 0000ffff", 12, CONTROL_D_SENSE, CONTROL_SWP),
+    # fixed at 1, because an initiator would otherwise wait for its timeout if another one aborts its command.
+    _layout(ModePage.CONTROL, "00100040 0000ffff", 12, CONTROL_D_SENSE, CONTROL_SWP),
     # SPC-4 7.5.9: IALUAE, because a failover changes ALUA states implicitly. No priorities, no sense length limit.
     _layout(ModePage.CONTROL_EXTENSION, "01", 32),
     # SPC-4 7.5.11: MRIE 0, so exceptions are reported only in log page 2Fh. DEXCPT 0, because smartd skips a disk that

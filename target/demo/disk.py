@@ -32,7 +32,7 @@ def format_outcome(outcome: ScsiOutcome) -> str:
 def _is_transient(outcome: ScsiOutcome) -> bool:
     if sense := parse_sense(outcome):
         return sense.sense_key == SenseKey.UNIT_ATTENTION or (sense.sense_key, sense.asc_ascq) == _ALUA_TRANSITION
-    return outcome.status in (ScsiStatus.BUSY, ScsiStatus.TASK_SET_FULL)
+    return outcome.status in (ScsiStatus.BUSY, ScsiStatus.TASK_SET_FULL, ScsiStatus.TASK_ABORTED)
 
 
 class DemoDisk:

@@ -496,36 +496,47 @@ class Connection:
             self._end_with(self._login_phase.reject(status, reason))
 
     def complete(self, command: OutstandingCommand, outcome: TaskOutcome) -> None:
-        """Send the command's data and status. An aborted command normally gets no SCSI Response (§4.2.3.3)."""
+        """Send the command's data and status. One that its own initiator has aborted gets neither (§4.2.3.3)."""
         assert self._tasks is not None
-        if command.task.is_aborted or self.phase is not _FULL_FEATURE:
-            if command.task.abort_outcome is not None and self.phase is _FULL_FEATURE:
-                self._tasks.complete(command, command.task.abort_outcome)
-            else:
-                self._tasks.drop(command)
-        elif type(outcome) is InjectedOutcome:
-            with self._outgoing.falsifying(outcome.bad_digest):
-                self._tasks.complete(command, outcome)
-        elif outcome.status is OUTCOME_UNKNOWN:
+        sent = command.task.find_abort_outcome(outcome) if command.task.is_aborted else outcome
+        if sent is None or self.phase is not _FULL_FEATURE:
+            self._tasks.drop(command)
+        elif type(sent) is InjectedOutcome:
+            with self._outgoing.falsifying(sent.bad_digest):
+                self._tasks.complete(command, sent)
+        elif sent.status is OUTCOME_UNKNOWN and sent.is_unknown:  # the first test saves a call
             self._tasks.drop(command)
             reason = f"LUN {command.lun}: a failure of replication has left the outcome of a command unknown"
             self.drop(reason, AsyncEvent.ALL_CONNECTIONS_DROPPED)
         else:
-            self._tasks.complete(command, outcome)
+            self._tasks.complete(command, sent)
 
     @property
     def is_idle(self) -> bool:
         """True if no command is outstanding."""
         return not self._tasks
 
-    def abort_queued(self, luns: Collection[int]) -> None:
-        """Abort this connection's commands for ``luns`` that have not reached the device server yet.
+    def abort_queued(self, lun: int, *, has_status: bool) -> bool:
+        """Abort the commands for ``lun`` that have not reached the device server, with TASK ABORTED if ``has_status``.
 
-        Called when a request from another I_T nexus, such as a reset, aborts this session's commands. A RESERVE
-        stays, and so follows that request, because the owner of a quorum disk needs an answer within seconds.
+        A RESERVE stays, and so follows the reset, because a quorum disk's owner retries only after a unit attention.
+        Returns False if the status of a write waits for its Data-Out, or for :meth:`complete_aborted_writes`.
         """
-        if self._tasks is not None:
-            self._tasks.abort_queued(lambda command: command.lun in luns and command.task.cdb[0] not in RESERVE_OPCODES)
+
+        def matches(command: OutstandingCommand) -> bool:
+            return command.lun == lun and command.task.cdb[0] not in RESERVE_OPCODES
+
+        if self._tasks is None:
+            return True
+        if has_status and self.phase is _FULL_FEATURE:
+            return self._tasks.abort_queued_with_status(matches)
+        self._tasks.abort_queued(matches)
+        return True
+
+    def complete_aborted_writes(self) -> None:
+        """Send TASK ABORTED for the aborted writes whose initiator still owes Data-Out."""
+        if self._tasks is not None and self.phase is _FULL_FEATURE:
+            self._tasks.complete_aborted_writes()
 
     def complete_task_management(self, itt: int, response: TaskFunctionResponse) -> None:
         self._task_management.complete(itt)

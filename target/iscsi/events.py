@@ -1,6 +1,6 @@
 """Events from a ``Connection`` to the portal, the interface to the device server, and resource limits."""
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Protocol
@@ -123,10 +123,6 @@ class ScsiTarget(Protocol):
 
     def set_lun_mask(self, nexus: ITNexus, mask: LunMask | None) -> None:
         """Replace the LUN mask of an established I_T nexus."""
-        ...
-
-    def affected_luns(self, nexus: ITNexus, function: TaskFunction, lun: int) -> Collection[int]:
-        """Return the LUNs visible to ``nexus`` on which ``function`` aborts the commands of all nexuses."""
         ...
 
     async def nexus_lost(self, nexus: ITNexus, *, logged_out: bool = False) -> None:

@@ -47,7 +47,7 @@ from target.iscsi.outgoing import SendQueue
 from target.iscsi.session import SessionParameters
 from target.iscsi.write_transfer import WriteTransfer
 from target.runtime.sendable import Sendable, slice_sendable
-from target.scsi.unit.task import ScsiTask, TaskOutcome
+from target.scsi.unit.task import ABORTED_OUTCOME, ScsiTask, TaskOutcome
 
 _EXTENDED_CDB: Final = 1  # AHSType (§11.2.2.1)
 _ATTRIBUTES: Final = (*TaskAttribute, *[TaskAttribute.SIMPLE] * (ATTRIBUTE + 1 - len(TaskAttribute)))
@@ -495,6 +495,9 @@ class OutstandingCommands:
                 )
 
     def _on_transfer_done(self, command: OutstandingCommand, transfer: WriteTransfer) -> None:
+        if command.task.abort_outcome is not None:
+            self.complete(command, ABORTED_OUTCOME)
+            return
         if transfer.failure is None:
             command.task.data_out = transfer.data
             self._ready.append(command)
@@ -668,6 +671,7 @@ class OutstandingCommands:
         """Prevent every command from starting or responding. Running ones end when the nexus loss aborts them."""
         for command in self._commands.values():
             command.task.is_aborted = True
+            command.task.abort_outcome = None
 
     def drop_aborted(self) -> None:
         """Free the ITTs of aborted tasks, which the initiator may reuse once it has the task management response."""
@@ -679,3 +683,30 @@ class OutstandingCommands:
         aborted = [command for command in self._commands.values() if not command.is_running and matches(command)]
         self._end_aborted(aborted)
         return len(aborted)
+
+    def abort_queued_with_status(self, matches: Callable[[OutstandingCommand], bool]) -> bool:
+        """End the matching commands that have not reached the device server with TASK ABORTED.
+
+        A write gets no further R2T, and its status at the end of its open Data-Out sequences. Returns False if there is
+        such a write.
+        """
+        aborted = [command for command in self._commands.values() if not command.is_running and matches(command)]
+        for command in aborted:  # all of them first, because the end of one write may send the R2T of another
+            command.task.is_aborted = True
+            command.task.abort_outcome = ABORTED_OUTCOME
+            if command.transfer is not None:
+                command.transfer.cancel()
+
+        ended = [command for command in aborted if command.transfer is None or command.transfer.is_done]
+        self._complete_aborted(ended)
+        return len(ended) == len(aborted)
+
+    def complete_aborted_writes(self) -> None:
+        """Send the TASK ABORTED that :meth:`abort_queued_with_status` has deferred. Later Data-Out is ignored."""
+        commands = self._commands.values()
+        self._complete_aborted([each for each in commands if each.task.abort_outcome and not each.is_running])
+
+    def _complete_aborted(self, aborted: Sequence[OutstandingCommand]) -> None:
+        for command in aborted:
+            self.complete(command, ABORTED_OUTCOME)
+        self._end_aborted(aborted)

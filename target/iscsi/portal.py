@@ -363,16 +363,11 @@ class IscsiPortal:
             self._on_session_changed(connection.mask)
         self._connection_limits.release(connection.host, connection)
 
-    def abort_queued_on_others(self, requester: PortalConnection, luns: Collection[int]) -> None:
-        """Abort other connections' commands for ``luns`` that have not reached the device server."""
-        for connection in self._connections - {requester}:
-            connection.abort_queued(luns)
-
-    def abort_queued(self, nexuses: Collection[ITNexus], lun: int) -> None:
-        """For PREEMPT AND ABORT, drop these nexuses' commands for ``lun`` that have not reached the device server."""
+    def abort_queued(self, nexuses: Collection[ITNexus], lun: int, *, has_status: bool) -> None:
+        """Abort these nexuses' commands for ``lun`` that have not reached the device server."""
         for connection in list(self._connections):
             if connection.nexus in nexuses:
-                connection.abort_queued((lun,))
+                connection.abort_queued(lun, has_status=has_status)
 
     def probe_nexus(self, nexus: ITNexus) -> None:
         """Ping the session of ``nexus`` with a NOP-In, if it has one. The session ends if there is no reply.

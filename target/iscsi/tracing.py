@@ -22,7 +22,7 @@ from target.iscsi.trace_output import Trace, log
 from target.iscsi.transport import PortalConnection, PortalConnectionOwner
 from target.runtime.sendable import Sendable
 from target.runtime.socket_writing import FileRangeUnreadable, read_ranges
-from target.scsi.unit.task import OUTCOME_UNKNOWN, InjectedOutcome, ScsiTask, TaskOutcome, TaskResult
+from target.scsi.unit.task import ScsiTask, TaskOutcome, TaskResult
 
 _UNKEPT_HISTORY = RequestHistory(time.time, limit=0)
 """The source of the records for the log, if the array keeps no history."""
@@ -130,13 +130,11 @@ class TracedConnection(PortalConnection):
     def _end_traced(
         self, history: RequestHistory, record: RequestRecord, task: ScsiTask, outcome: TaskOutcome
     ) -> TaskOutcome:
-        is_unknown = outcome.status is OUTCOME_UNKNOWN and not isinstance(outcome, InjectedOutcome)
-        if task.abort_outcome is not None:
-            history.end(record, task.abort_outcome.status, task.abort_outcome.sense)
-        elif task.is_aborted or is_unknown:
+        sent = task.find_abort_outcome(outcome) if task.is_aborted else outcome
+        if sent is None or sent.is_unknown:
             history.end(record, None)
         else:
-            history.end(record, outcome.status, outcome.sense)
+            history.end(record, sent.status, sent.sense)
         record.faults = task.faults or ()
 
         if self._trace.logs_commands:

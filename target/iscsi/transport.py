@@ -38,7 +38,6 @@ from target.iscsi.receive_buffers import ConnectionBuffer, ReceiveBuffers
 from target.iscsi.session import SessionParameters
 from target.iscsi.session_lifecycle import SessionLifecycle, SessionPortal
 from target.iscsi.session_ping import SessionPing
-from target.iscsi.task_management import TARGET_RESETS
 from target.runtime import eager
 from target.runtime.event_loop import BUSY_POLL_SECONDS
 from target.runtime.lean_loop import noop
@@ -64,7 +63,11 @@ _RETRY_OUTCOME = TaskOutcome(
 The target cannot repeat the write itself, because newer writes may have run since. The initiator retries the command,
 and the retry reports the actual error.
 """
-MULTI_NEXUS_FUNCTIONS = (TaskFunction.CLEAR_TASK_SET, TaskFunction.LOGICAL_UNIT_RESET, *TARGET_RESETS)
+_ABORTED_DATA_OUT_SECONDS = 0.5
+"""The longest time for which the TASK ABORTED of a write waits for the Data-Out PDUs that its initiator still owes.
+
+A response must not overtake them (RFC 7143 §11.4.2), but an initiator that sends none must not hang either.
+"""
 
 T = TypeVar("T")
 
@@ -92,7 +95,6 @@ class PortalConnectionOwner(SessionPortal["PortalConnection"], Protocol):
     def reset_sole_sender(self) -> None: ...
     def can_log(self, connection: "PortalConnection", /) -> bool: ...
     def track_task(self, task: "asyncio.Task[None]", /) -> None: ...
-    def abort_queued_on_others(self, requester: "PortalConnection", luns: Collection[int], /) -> None: ...
     def drop_all(self, reason: str, /) -> None: ...
 
 
@@ -121,6 +123,7 @@ class PortalConnection(asyncio.BufferedProtocol):
 
         self._timer: asyncio.TimerHandle | None = None
         self._linger_timer: asyncio.TimerHandle | None = None
+        self._abort_timer: asyncio.TimerHandle | None = None
         self._is_pumping = False
         self._has_unsent = False  # whether the transport's buffer has data
         self._pending_events: Iterator[Event] = iter(())
@@ -372,7 +375,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         return retransmits > 0
 
     def connection_lost(self, exc: Exception | None) -> None:
-        for timer in (self._timer, self._linger_timer):
+        for timer in (self._timer, self._linger_timer, self._abort_timer):
             if timer is not None:
                 timer.cancel()
         if exc is not None:
@@ -611,10 +614,17 @@ class PortalConnection(asyncio.BufferedProtocol):
         elif self.nexus is not None and connection.mask != mask:
             self._portal.scsi_target.set_lun_mask(self.nexus, connection.mask)
 
-    def abort_queued(self, luns: Collection[int]) -> None:
+    def abort_queued(self, lun: int, *, has_status: bool) -> None:
         if self._connection is not None:
-            self._connection.abort_queued(luns)
+            if not self._connection.abort_queued(lun, has_status=has_status) and self._abort_timer is None:
+                self._abort_timer = self._loop.call_later(_ABORTED_DATA_OUT_SECONDS, self._complete_aborted_writes)
             self._schedule_resume()  # commands for other LUNs may have waited for the aborted ones
+
+    def _complete_aborted_writes(self) -> None:
+        self._abort_timer = None
+        if self._connection is not None:
+            self._connection.complete_aborted_writes()
+            self._resume()
 
     def _step_command(
         self, connection: Connection, command: OutstandingCommand, begun: Coroutine[Any, Any, TaskOutcome]
@@ -664,9 +674,6 @@ class PortalConnection(asyncio.BufferedProtocol):
     def _on_task_management(self, event: TaskManagementReceived) -> None:
         nexus = self.nexus
         assert nexus is not None
-        if event.function in MULTI_NEXUS_FUNCTIONS:
-            luns = self._portal.scsi_target.affected_luns(nexus, event.function, event.lun)
-            self._portal.abort_queued_on_others(self, luns)
         managed = self._portal.scsi_target.manage_tasks(nexus, event.function, event.lun, event.referenced_task_tag)
         self._start(managed, partial(self._on_task_management_done, event))
 

@@ -161,6 +161,10 @@ class WriteTransfer:
         if burst.position != burst.end:
             self._fail(INCORRECT_AMOUNT_OF_DATA)
 
+    def cancel(self) -> None:
+        """Request and store no more data, because the command is aborted."""
+        self._fail((SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE))
+
     def _fail(self, sense: tuple[int, int]) -> None:
         if self.failure is None:
             self.failure = sense

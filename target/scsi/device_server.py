@@ -119,7 +119,7 @@ class DeviceServer:
 
         self.attachments = Attachments() if saved_attachments is None else saved_attachments.attachments
         self.stale_hosts = StaleHosts(self.nexuses, self.attachments, list_allowed_hosts)
-        self.task_management = TaskManagement(self.nexuses)
+        self.task_management = TaskManagement(self.nexuses, self.transports)
         self._lifecycle = NexusLifecycle(self, self.stale_hosts, saved_attachments)
 
     @property
@@ -152,9 +152,6 @@ class DeviceServer:
         self, nexus: ITNexus, function: TaskFunction, lun: int, referenced_tag: int
     ) -> TaskFunctionResponse:
         return await self.task_management.manage_tasks(nexus, function, lun, referenced_tag)
-
-    def affected_luns(self, nexus: ITNexus, function: TaskFunction, lun: int) -> Collection[int]:
-        return self.task_management.affected_luns(nexus, function, lun)
 
     # Commands
 

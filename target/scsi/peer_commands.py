@@ -148,8 +148,7 @@ class PeerCommands:
             self._lu.tasks.holds.remove(released)
 
     async def reset(self, condition: AscAscq) -> None:
-        """Reset the LU at this array, and also abort commands that still wait for Data-Out in a transport."""
-        self._server.transports.abort_queued(self._lu.unit_attentions.nexuses, self._lu.lun)
+        """Reset the LU at this array, for a host of another array."""
         await self._server.task_management.reset(self._lu, condition)
 
 

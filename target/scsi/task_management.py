@@ -1,7 +1,7 @@
 """Task management functions and resets (SAM-5 6.3, 7). [C]"""
 
 from asyncio import Event, create_task, gather
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 
 from storage_model.errors import CheckCondition
 from storage_model.nexus import ITNexus
@@ -10,10 +10,12 @@ from storage_model.standards.scsi_cdb import RESERVE_OPCODES, OperationCode
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import TaskFunction, TaskFunctionResponse
 from target.scsi.check_condition import build_check_condition
+from target.scsi.unit.aborts import abort_for_sender, is_tas_set
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.nexus_table import NexusTable
-from target.scsi.unit.task import ScsiTask
+from target.scsi.unit.task import PEER_NEXUS, ScsiTask
 from target.scsi.unit.task_set import abort
+from target.scsi.unit.transports import Transports
 
 PAIR_CONTROL_OPCODES = (OperationCode.PAIR_CONTROL_IN, OperationCode.PAIR_CONTROL_OUT)
 
@@ -21,8 +23,9 @@ PAIR_CONTROL_OPCODES = (OperationCode.PAIR_CONTROL_IN, OperationCode.PAIR_CONTRO
 class TaskManagement:
     """The task manager for all logical units of one array."""
 
-    def __init__(self, nexuses: NexusTable) -> None:
+    def __init__(self, nexuses: NexusTable, transports: Transports) -> None:
         self._nexuses = nexuses
+        self._transports = transports
 
     async def manage_tasks(
         self, nexus: ITNexus, function: TaskFunction, lun: int, referenced_tag: int
@@ -54,21 +57,12 @@ class TaskManagement:
         elif function is TaskFunction.ABORT_TASK_SET:
             await abort_and_wait(unit, unit.tasks.find_by_nexus(nexus))
         elif function is TaskFunction.CLEAR_TASK_SET:
-            cleared_nexuses = await _clear_task_set(unit, nexus, AscAscq.COMMANDS_CLEARED_BY_ANOTHER_INITIATOR)
-            for other in cleared_nexuses - {nexus}:
-                # With TAS 0, aborted tasks get no status, so other nexuses get a unit attention (SAM-5 5.6).
-                unit.unit_attentions.establish(AscAscq.COMMANDS_CLEARED_BY_ANOTHER_INITIATOR, only=other)
+            condition = AscAscq.COMMANDS_CLEARED_BY_ANOTHER_INITIATOR
+            cleared_nexuses = await self._clear_task_set(unit, nexus, condition)
+            if not is_tas_set(unit):  # the other nexuses get a unit attention instead of a status (SAM-5 5.6)
+                for other in cleared_nexuses - {nexus}:
+                    unit.unit_attentions.establish(condition, only=other)
         return TaskFunctionResponse.COMPLETE
-
-    def affected_luns(self, nexus: ITNexus, function: TaskFunction, lun: int) -> Collection[int]:
-        """Return the LUNs at which :meth:`manage_tasks` aborts the commands of all nexuses for this function."""
-        visible = self._nexuses.visible_units(nexus)
-        if function is TaskFunction.TARGET_WARM_RESET:
-            return set(visible)
-        if function is TaskFunction.TARGET_COLD_RESET:
-            return () if self._nexuses.has_lun_list(nexus) else set(visible)
-        one_unit = function in (TaskFunction.CLEAR_TASK_SET, TaskFunction.LOGICAL_UNIT_RESET)
-        return {lun} if one_unit and lun in visible and nexus not in visible[lun].stale_nexuses else ()
 
     async def _reset_with_peers(
         self, sender: ITNexus, units: Sequence[LogicalUnit], condition: AscAscq
@@ -88,7 +82,7 @@ class TaskManagement:
 
     async def reset(self, lu: LogicalUnit, condition: AscAscq, sender: ITNexus | None = None) -> None:
         """Reset an LU at this array only. The SCSI-2 reservation is cleared after the aborted tasks have ended."""
-        await _clear_task_set(lu, sender, condition)
+        await self._clear_task_set(lu, sender, condition)
         lu.reset(condition)
 
     async def drain(self, lu: LogicalUnit) -> None:
@@ -97,34 +91,47 @@ class TaskManagement:
 
     async def abort_all(self, lu: LogicalUnit) -> None:
         """Abort all commands currently in the task set of the LU, and wait until they have ended."""
-        await abort_and_wait(lu, lu.tasks.all())
+        tasks = lu.tasks.all()
+        abort_for_sender(self._transports, lu, tasks, (), None)
+        await _wait_until_ended(lu, tasks)
+
+    async def _clear_task_set(self, lu: LogicalUnit, sender: ITNexus | None, condition: AscAscq) -> set[ITNexus]:
+        """End the tasks of all nexuses for a request of ``sender``, and return the nexuses whose tasks were aborted.
+
+        Another host's RESERVE of a quorum disk fails with the unit attention ``condition`` instead of TASK ABORTED. Its
+        retry defends the disk, and cluster software is only required to retry after a unit attention.
+        """
+        tasks = lu.tasks.all()
+        aborted = [task for task in tasks if not _must_complete(task)]
+        # The sender's transport has aborted its queued commands when the request arrived. Later ones are unaffected.
+        others = [nexus for nexus in lu.unit_attentions.nexuses if nexus != sender]
+        abort_for_sender(self._transports, lu, aborted, others, sender)
+
+        if lu.pair is not None and lu.pair.is_quorum:
+            for task in aborted:
+                if task.cdb[0] in RESERVE_OPCODES and task.abort_outcome is not None:
+                    task.abort_outcome = build_check_condition(CheckCondition(SenseKey.UNIT_ATTENTION, condition), lu)
+
+        await _wait_until_ended(lu, tasks)
+        return {task.nexus for task in aborted}
 
 
-async def abort_and_wait(lu: LogicalUnit, tasks: list[ScsiTask]) -> set[ITNexus]:
-    """Abort the tasks, wait until they have ended, and return their nexuses."""
-    nexuses = abort(tasks)
+async def abort_and_wait(lu: LogicalUnit, tasks: list[ScsiTask]) -> None:
+    """Abort tasks without a status, as their own nexus or its loss does, and wait until they have ended."""
+    abort(tasks)
     await _wait_until_ended(lu, tasks)
-    return nexuses
 
 
-async def _clear_task_set(lu: LogicalUnit, sender: ITNexus | None, condition: AscAscq) -> set[ITNexus]:
-    """End the tasks of all nexuses for a request of ``sender``, and return the nexuses whose tasks were aborted.
+def _must_complete(task: ScsiTask) -> bool:
+    """Return True if a reset or CLEAR TASK SET waits for the task instead of aborting it.
 
-    Another host's RESERVE of a quorum disk fails with the unit attention ``condition``. Without a status, the owner
-    would wait for its timeout, and lose the disk meanwhile.
+    An abort would not stop pair control, but only hide its result, so a challenger's reset would make the winner's
+    shim withdraw a claim that has committed. It is aborted only if an injected fault may hold it.
 
-    Pair control completes instead, unless an injected fault may hold it. An abort would not stop it, but only suppress
-    its status, so a challenger's reset would make the winner's shim time out and withdraw a claim that has committed.
+    The peer would report an aborted forwarded command as a failure of the path. A reset reaches the peer as well, which
+    aborts the rest of the host's command.
     """
-    tasks = lu.tasks.all()
-    if lu.pair is not None and lu.pair.is_quorum:
-        for task in tasks:
-            if task.cdb[0] in RESERVE_OPCODES and task.nexus != sender and not task.is_aborted:
-                task.abort_outcome = build_check_condition(CheckCondition(SenseKey.UNIT_ATTENTION, condition), lu)
-
-    nexuses = abort([task for task in tasks if task.faults or task.cdb[0] not in PAIR_CONTROL_OPCODES])
-    await _wait_until_ended(lu, tasks)
-    return nexuses
+    return task.nexus is PEER_NEXUS or (task.cdb[0] in PAIR_CONTROL_OPCODES and not task.faults)
 
 
 async def _wait_until_ended(lu: LogicalUnit, tasks: list[ScsiTask]) -> None:

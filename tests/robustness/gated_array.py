@@ -215,6 +215,7 @@ async def gated_array(limits: Limits | None = None, threads: int = 4) -> AsyncIt
     }
     server = DeviceServer(units, target_iqn=IQN)
     portal = IscsiPortal(TargetDescription(IQN), server, limits or Limits())
+    server.transports.add(portal)
     await portal.start("127.0.0.1:0")
     array = GatedArray(portal, server, volume, sockets_open())
     try:

@@ -13,6 +13,7 @@ from initiator_shim.named_commands import build_command
 from storage_model.standards.iscsi_pdu import (
     RESERVED_TAG,
     DataInPdu,
+    DataOutPdu,
     LoginResponsePdu,
     LogoutResponsePdu,
     NopInPdu,
@@ -21,7 +22,6 @@ from storage_model.standards.iscsi_pdu import (
     ScsiResponsePdu,
     TaskManagementRequestPdu,
     TaskManagementResponsePdu,
-    sense_from_segment,
 )
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from target.iscsi import transport
@@ -177,20 +177,71 @@ async def window(initiator: RawInitiator) -> int:
     return pdu.max_cmd_sn - pdu.exp_cmd_sn
 
 
-async def test_clear_task_set_gives_the_other_nexus_a_unit_attention() -> None:
-    """SAM-5 5.6: with TAS=0 the write gets no status, only COMMANDS CLEARED BY ANOTHER INITIATOR (6/2F/00)."""
+async def test_write_that_another_nexus_aborts_gets_its_status_only_when_it_has_ended() -> None:
+    """SAM-5 5.6. The host repeats the write at once, and the first attempt must not land after a later write."""
     async with gated_array() as array:
         initiator = await array.session(1)
         other = await array.session(2)
         await write_in_a_thread(array, initiator)
         manage(other, TaskFunction.CLEAR_TASK_SET)
         await responses_so_far(other)
+        assert await responses_so_far(initiator) == []
         array.volume.open_gate()
         assert (await other.expect(TaskManagementResponsePdu)).response == 0
+        assert (await initiator.expect(ScsiResponsePdu)).status == ScsiStatus.TASK_ABORTED
         initiator.command(write_command(0, block(2)))
+        assert (await initiator.expect(ScsiResponsePdu)).status == ScsiStatus.GOOD
+
+
+@pytest.mark.parametrize("function", [TaskFunction.CLEAR_TASK_SET, TaskFunction.TARGET_WARM_RESET])
+@pytest.mark.parametrize(
+    ("state", "count"),
+    [
+        ("mid R2T", 1),
+        ("mid unsolicited data", 1),
+        ("more writes than memory", 100),
+        ("large write in a thread", 1),
+        ("ordered behind a write", 3),
+        ("compare and write behind a write", 3),
+    ],
+)
+async def test_each_command_that_another_nexus_aborts_gets_task_aborted(state, count, function, monkeypatch) -> None:
+    """Also if the initiator never sends the data that it owes."""
+    monkeypatch.setattr(transport, "_ABORTED_DATA_OUT_SECONDS", 0.01)
+    async with gated_array() as array:
+        initiator = await array.session(1)
+        other = await array.session(2)
+        wide = await window(initiator)
+        await STATES[state](array, initiator)
+        manage(other, function)
+        if state in IN_THREADS:
+            await responses_so_far(other)
+            array.volume.open_gate()
+        assert (await other.expect(TaskManagementResponsePdu)).response == 0
+
+        responses = [await initiator.expect(ScsiResponsePdu) for _ in range(count)]
+        assert {each.status for each in responses} == {ScsiStatus.TASK_ABORTED}
+        assert len({each.itt for each in responses}) == count
+        assert await window(initiator) == wide
+
+
+async def test_task_aborted_follows_the_data_that_the_initiator_owes(monkeypatch) -> None:
+    """RFC 7143 §11.4.2. The write gets no further R2T, and its data is discarded."""
+    monkeypatch.setattr(transport, "_ABORTED_DATA_OUT_SECONDS", 600)
+    async with gated_array() as array:
+        initiator = await array.session(1)
+        other = await array.session(2)
+        itt = initiator.command(write_command(0, blocks=12288))
+        r2ts = await responses_so_far(initiator)
+        manage(other, TaskFunction.LOGICAL_UNIT_RESET)
+        assert (await other.expect(TaskManagementResponsePdu)).response == 0
+
+        for r2t in r2ts:
+            assert await responses_so_far(initiator) == []
+            initiator.send(DataOutPdu(True, LUN_0, itt, r2t.ttt, buffer_offset=r2t.buffer_offset, data=block(1)))
         response = await initiator.expect(ScsiResponsePdu)
-        assert (response.itt, response.status) == (initiator.itt, ScsiStatus.CHECK_CONDITION)
-        assert sense_from_segment(response.data)[12:14] == b"\x2f\0"
+        assert (response.itt, response.status) == (itt, ScsiStatus.TASK_ABORTED)
+        assert await array.read_block(0) == block(0)
 
 
 # Session reinstatement

@@ -219,7 +219,6 @@ def _list_missing_features(profile: DeviceProfile, lu: LogicalUnit) -> list[str]
         "a task set per nexus (TST)": has(control, 2, 0xE0),
         "aborts after an error (QERR)": has(control, 3, 0x06),
         "unit attention interlocks": has(control, 4, 0x30),
-        "TASK ABORTED status (TAS)": has(control, 5, 0x40),
         "transfers above 32 MiB": limits.maximum_transfer_length * lu.block_length > MAXIMUM_TRANSFER_BYTES,
         "atomic writes above 1 MiB": limits.maximum_atomic_transfer_length * lu.block_length
         > MAXIMUM_ATOMIC_WRITE_BYTES,

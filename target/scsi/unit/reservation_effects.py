@@ -7,9 +7,9 @@ from storage_model.nexus import ITNexus, normalise_name
 from storage_model.reservations.persistent import PersistentReservation
 from storage_model.standards.scsi_persistent_reservation import TransportId
 from storage_model.standards.scsi_sense import AscAscq
+from target.scsi.unit.aborts import abort_for_sender
 from target.scsi.unit.command_context import CommandServer
 from target.scsi.unit.logical_unit import LogicalUnit
-from target.scsi.unit.task_set import abort
 
 
 class LocalReservations:
@@ -73,9 +73,9 @@ class LocalReservations:
         lu.removal_preventers -= set(preempted)
 
         others = [task for task in lu.tasks.all() if (task.nexus, task.tag) != (requester, tag)]
-        abort([task for task in others if task.nexus in preempted])
+        affected = [task for task in others if task.nexus in preempted]
+        abort_for_sender(self._server.transports, lu, affected, preempted, requester)
         aborted = [task for task in others if task.is_aborted]  # includes tasks that were aborted earlier
-        self._server.transports.abort_queued(preempted, lu.lun)
 
         ended = Event()
         running = [task for task in aborted if not lu.tasks.is_dormant(task)]

@@ -6,6 +6,7 @@ from math import inf
 from typing import Any, Final, Protocol, TypeAlias
 
 from storage_model.nexus import ITNexus
+from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute
 from storage_model.volume import Buffer, FileRange
 from target.runtime.completion import Completion
@@ -35,7 +36,7 @@ class ScsiTask:
     on_abort: Callable[[], None] | None = field(default=None, init=False)
     """Callback invoked when the task is aborted, so that a command can interrupt a long wait."""
     abort_outcome: "TaskOutcome | None" = field(default=None, init=False)
-    """The status that the initiator gets although the task is aborted. Normally it gets none."""
+    """The status that the initiator gets although the task is aborted, because it did not ask for the abort."""
     peer_heartbeat: int | None = field(default=None, init=False)
     """The number of the latest heartbeat from the peer array when this command's host last proved to use this path.
 
@@ -51,6 +52,17 @@ class ScsiTask:
     The file is read only at transmission, so the data may include later writes. The transport sets this only if it
     supports zero-copy and the initiator does not rely on task attributes to order its commands.
     """
+
+    def find_abort_outcome(self, outcome: "TaskOutcome") -> "TaskOutcome | None":
+        """Return the outcome for the initiator of this aborted task, whose handler has returned ``outcome``, or None.
+
+        An initiator repeats a command after TASK ABORTED. It must not repeat a COMPARE AND WRITE that has written,
+        because the miscompare would tell it that another host holds the lock that it has just taken.
+        """
+        if self.abort_outcome is None:
+            return None
+        has_swapped = self.cdb[0] == OperationCode.COMPARE_AND_WRITE and outcome.status is ScsiStatus.GOOD
+        return outcome if has_swapped or outcome.is_unknown else self.abort_outcome
 
 
 class CopyManagerTask(ScsiTask):
@@ -73,6 +85,15 @@ class TaskOutcome:
     transfer_length_bytes: int = 0
     file_range: FileRange | None = None
     """Replaces ``data_in`` if the task has ``can_zero_copy``. Must be sent or read before any other work runs."""
+
+    @property
+    def is_unknown(self) -> bool:
+        """True if the status means ``OUTCOME_UNKNOWN``, and not TASK ABORTED, which has the same value."""
+        return self.status is OUTCOME_UNKNOWN and self is not ABORTED_OUTCOME and type(self) is not InjectedOutcome
+
+
+ABORTED_OUTCOME: Final = TaskOutcome(ScsiStatus.TASK_ABORTED)
+"""The outcome of a command that another I_T nexus has aborted (SAM-5 5.6)."""
 
 
 @dataclass(slots=True)

@@ -7,7 +7,7 @@ from typing import Final
 
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_task import TaskAttribute
-from target.scsi.unit.task import ScsiTask, TaskBatch
+from target.scsi.unit.task import ABORTED_OUTCOME, ScsiTask, TaskBatch
 
 MAX_TASKS = 2048
 """Maximum number of tasks per LU; further commands get TASK SET FULL. Far larger than a CmdSN window."""
@@ -192,10 +192,17 @@ class TaskSet:
                 notify()
 
 
-def abort(tasks: list[ScsiTask]) -> set[ITNexus]:
-    """Flag tasks as aborted and return their nexuses. Aborted tasks start no more writes and get no response."""
+def abort(tasks: Iterable[ScsiTask], *, has_status: bool = False) -> None:
+    """Flag tasks as aborted, so that they start no more writes.
+
+    With ``has_status``, each gets TASK ABORTED when it has ended, so its retry cannot overtake it. A task that its own
+    initiator aborts gets no status, whichever abort came first.
+    """
     for task in tasks:
+        if not has_status:
+            task.abort_outcome = None
+        elif not task.is_aborted:
+            task.abort_outcome = ABORTED_OUTCOME
         task.is_aborted = True
         if task.on_abort is not None:
             task.on_abort()
-    return {task.nexus for task in tasks}

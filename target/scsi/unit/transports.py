@@ -9,8 +9,8 @@ from storage_model.nexus import ITNexus
 class ScsiTransport(Protocol):
     """A transport that delivers commands to the device server and may queue them until their Data-Out arrives."""
 
-    def abort_queued(self, nexuses: Collection[ITNexus], lun: int) -> None:
-        """Drop the queued commands from ``nexuses`` for ``lun`` that have not been delivered yet."""
+    def abort_queued(self, nexuses: Collection[ITNexus], lun: int, *, has_status: bool) -> None:
+        """End the undelivered commands from ``nexuses`` for ``lun``, with TASK ABORTED if ``has_status``."""
         ...
 
     def probe_nexus(self, nexus: ITNexus) -> None:
@@ -35,10 +35,10 @@ class Transports:
     def add(self, transport: ScsiTransport) -> None:
         self._transports.append(transport)
 
-    def abort_queued(self, nexuses: Collection[ITNexus], lun: int) -> None:
+    def abort_queued(self, nexuses: Collection[ITNexus], lun: int, *, has_status: bool) -> None:
         """Abort the commands from ``nexuses`` for ``lun`` that still wait in a transport for data or buffer space."""
         for transport in self._transports:
-            transport.abort_queued(nexuses, lun)
+            transport.abort_queued(nexuses, lun, has_status=has_status)
 
     def probe_nexus(self, nexus: ITNexus) -> None:
         """Ping the initiator of the nexus. Without a timely reply, its session and SCSI-2 reservations end."""

@@ -30,7 +30,6 @@ from tests.campaigns.fuzz.pdu_streams import StreamState, stream_bytes
 from tests.campaigns.fuzz.wire import ConnectionClosed, FuzzConnection, describe_status
 
 _COMMAND_SECONDS = 20.0  # allows for a SANITIZE without IMMED and an ORDERED command queued behind it
-_RESET_CODES = (0x29, 0x2F)  # power on or reset; commands cleared by another initiator
 _QUIET_SECONDS = 0.02
 _POWER_ON_TRIES = 5
 _RESTORE_TRIES = 3
@@ -301,10 +300,7 @@ async def commands(rng: random.Random, context: FuzzContext) -> None:
             try:
                 outcome = await session.execute(lun, command.cdb, command.data_out, data_in_length, _COMMAND_SECONDS)
             except CommandTimeout:
-                if not await _reports_reset(session, lun):
-                    raise Finding(f"no answer to CDB {command.cdb.hex(' ')} at LUN {lun}") from None
-                context.responses["none, aborted by another initiator"] += 1
-                continue
+                raise Finding(f"no answer to CDB {command.cdb.hex(' ')} at LUN {lun}") from None
             except CommandRejected as error:
                 raise Finding(f"CDB {command.cdb.hex(' ')} at LUN {lun}: {error}") from None
             context.responses[describe_status(outcome.status, outcome.sense)] += 1
@@ -319,15 +315,6 @@ async def commands(rng: random.Random, context: FuzzContext) -> None:
             session.close()
 
 
-async def _reports_reset(session: IscsiSession, lun: int) -> bool:
-    """Return True if a unit attention shows that another initiator aborted the command, which is silent at TAS=0."""
-    for _ in range(_POWER_ON_TRIES):
-        sense = (await session.execute(lun, bytes(6), b"", 0, _COMMAND_SECONDS)).sense
-        if sense[2:3] == b"\x06" and sense[12] in _RESET_CODES:
-            return True
-    return False
-
-
 async def _check_session_loss(array: LiveArray, session: IscsiSession, error: SessionLost) -> None:
     """Raise Finding unless the array's log shows that another initiator legitimately ended the session."""
     reason = await array.find_drop_reason(session)
@@ -338,9 +325,8 @@ async def _check_session_loss(array: LiveArray, session: IscsiSession, error: Se
 async def _restore_unit(session: IscsiSession, lun: int) -> None:
     """Reset the LU, make its port groups active, start it, and clear its reservations.
 
-    Another initiator's reset or CLEAR TASK SET aborts these commands silently (TAS=0, SAM-5 5.6), and its ORDERED
-    command can queue them behind a copy or SANITIZE, so a timeout is retried. Repeated timeouts are unlikely and count
-    as a finding, as does an unanswered reset.
+    Another initiator's ORDERED command can queue these commands behind a copy or SANITIZE, so a timeout is retried.
+    Repeated timeouts are unlikely and count as a finding, as does an unanswered reset.
     """
     register = bytes(8) + (1).to_bytes(8, "big") + bytes(8)
     clear = (1).to_bytes(8, "big") + bytes(16)

@@ -285,7 +285,7 @@ class ActiveActiveArray(ArrayMachine):
         """Return an unused register name. It contains the next epoch number, which increases with each vote."""
         return f"{failover_state.next_standalone_epoch(self.replica)}{'ab'[self.site]}"
 
-    def abort_queued(self, nexuses: Collection[ITNexus], lun: int) -> None:
+    def abort_queued(self, nexuses: Collection[ITNexus], lun: int, *, has_status: bool) -> None:
         """Do nothing, because commands arrive with all their data."""
 
     def probe_nexus(self, nexus: ITNexus) -> None:

@@ -178,7 +178,6 @@ async def test_task_management_on_masked_lun_returns_lun_does_not_exist(
 ) -> None:
     """RFC 7143 §11.6.1."""
     assert await server.manage_tasks(MASKED, function, HIDDEN, 1) is TaskFunctionResponse.LUN_DOES_NOT_EXIST
-    assert server.affected_luns(MASKED, function, HIDDEN) == ()
 
 
 async def test_target_warm_reset_affects_only_visible_lus(server: DeviceServer) -> None:
@@ -187,7 +186,6 @@ async def test_target_warm_reset_affects_only_visible_lus(server: DeviceServer) 
     units = server.logical_units
     assert units[SEEN].unit_attentions.peek(OTHER) == AscAscq.SCSI_BUS_RESET_OCCURRED
     assert units[HIDDEN].unit_attentions.peek(OTHER) is None
-    assert server.affected_luns(MASKED, TaskFunction.TARGET_WARM_RESET, 0) == {SEEN}
 
 
 async def test_target_cold_reset_is_denied_to_a_masked_nexus(server: DeviceServer) -> None:
@@ -197,9 +195,8 @@ async def test_target_cold_reset_is_denied_to_a_masked_nexus(server: DeviceServe
         is TaskFunctionResponse.AUTHORIZATION_FAILED
     )
     assert server.logical_units[SEEN].unit_attentions.peek(OTHER) is None
-    assert server.affected_luns(MASKED, TaskFunction.TARGET_COLD_RESET, 0) == ()
     assert await server.manage_tasks(OTHER, TaskFunction.TARGET_COLD_RESET, 0, 0) is TaskFunctionResponse.COMPLETE
-    assert server.affected_luns(OTHER, TaskFunction.TARGET_COLD_RESET, 0) == {HIDDEN, SEEN}
+    assert all(lu.unit_attentions.peek(OTHER) is not None for lu in server.logical_units.values())
 
 
 async def test_a_reset_does_not_touch_a_command_on_a_masked_unit(slow_volume: FakeDisk) -> None:

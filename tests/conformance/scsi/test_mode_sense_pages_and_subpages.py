@@ -10,7 +10,7 @@ PAGES = {
     # SBC-3 6.5.6: caching, WCE.
     (0x08, 0x00): "08 12 04" + "00" * 17,
     # SPC-4 7.5.8: control, simple commands may be reordered, no busy timeout.
-    (0x0A, 0x00): "0a 0a 00 10 00 00 00 00 ff ff 00 00",
+    (0x0A, 0x00): "0a 0a 00 10 00 40 00 00 ff ff 00 00",
     # SPC-4 7.5.9: control extension, IALUAE.
     (0x0A, 0x01): "4a 01 00 1c 01" + "00" * 27,
     # SPC-4 7.5.11: informational exceptions control. smartd 7.3 skips a disk with DEXCPT: "IE (SMART) not enabled".

@@ -209,8 +209,8 @@ async def test_commands_still_queued_in_the_transport_are_aborted(pr):
     aborts = []
 
     class Transport:
-        def abort_queued(self, nexuses, lun):
-            aborts.append((set(nexuses), lun))
+        def abort_queued(self, nexuses, lun, *, has_status):
+            aborts.extend((nexus, lun, has_status) for nexus in nexuses)
 
     pr.bench.server.transports.add(Transport())
     await pr.register(NEXUS_A, NEXUS_B)
@@ -218,7 +218,7 @@ async def test_commands_still_queued_in_the_transport_are_aborted(pr):
     assert aborts == []
     await pr.register(NEXUS_B)
     await pr.out(PREEMPT_AND_ABORT, NEXUS_B, KEY_A)
-    assert aborts == [({NEXUS_A}, 0)]
+    assert aborts == [(NEXUS_A, 0, True)]
 
 
 @pytest.mark.parametrize(

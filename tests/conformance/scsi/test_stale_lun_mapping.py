@@ -154,7 +154,6 @@ async def test_task_management_from_stale_nexus_does_not_reach_the_new_lu(
     changed: Bench, function: TaskFunction
 ) -> None:
     assert await sense(changed, RESERVE, nexus=NEXUS_B) == ""
-    assert changed.server.affected_luns(NEXUS_A, function, LUN) == ()
     response = await changed.server.manage_tasks(NEXUS_A, function, LUN, 0)
     assert response is TaskFunctionResponse.LUN_DOES_NOT_EXIST
     assert changed.server.logical_units[LUN].reservation.holder == NEXUS_B

@@ -76,17 +76,53 @@ async def test_abort_task_set_leaves_the_other_nexus_alone(slow_bench, slow_volu
     await asyncio.gather(*running)
 
 
-async def test_clear_task_set_raises_unit_attention_for_other_nexuses(slow_bench, slow_volume):
-    """SAM-5 5.6: with TAS 0, tasks of other nexuses end without status, and those nexuses get 2Fh/00h."""
+@pytest.mark.parametrize("tas", [0x40, 0x00])
+async def test_clear_task_set_raises_a_unit_attention_only_without_tas(slow_bench, slow_volume, tas):
+    """SAM-5 5.6: tasks of other nexuses get TASK ABORTED, or with TAS 0 no status and their nexuses 2Fh/00h."""
+    slow_bench.lu.mode_pages[0x0A][5] = tas
     theirs = slow_bench.task(WRITE, b"2" * 512, slow_bench.nexus_b)
     running = start(slow_bench, theirs)
     await slow_volume.until_held("write")
     slow_volume.release()
     await slow_bench.server.manage_tasks(slow_bench.nexus_a, TaskFunction.CLEAR_TASK_SET, 0, 0)
-    await running
+    sent = theirs.find_abort_outcome(await running)
     assert theirs.is_aborted
-    assert (await slow_bench.refused("00", nexus=slow_bench.nexus_b)).asc_ascq == 0x2F00
+    if tas:
+        assert sent.status is ScsiStatus.TASK_ABORTED
+    else:
+        assert sent is None
+        assert (await slow_bench.refused("00", nexus=slow_bench.nexus_b)).asc_ascq == 0x2F00
+    await slow_bench.good("00", nexus=slow_bench.nexus_b)
     await slow_bench.good("00")
+
+
+@pytest.mark.parametrize("is_own_abort_first", [True, False])
+async def test_task_that_both_nexuses_abort_gets_no_status(slow_bench, slow_volume, is_own_abort_first):
+    """RFC 7143 §11.5.1: the initiator expects no response for a task that it has aborted."""
+    task = slow_bench.task(WRITE, b"2" * 512)
+    running = start(slow_bench, task)
+    await slow_volume.until_held("write")
+    own = slow_bench.server.manage_tasks(slow_bench.nexus_a, TaskFunction.ABORT_TASK, 0, task.tag)
+    other = slow_bench.server.manage_tasks(slow_bench.nexus_b, TaskFunction.LOGICAL_UNIT_RESET, 0, 0)
+    responses = asyncio.gather(*((own, other) if is_own_abort_first else (other, own)))
+    await asyncio.sleep(0)
+    slow_volume.release()
+    await responses
+    assert task.find_abort_outcome(await running) is None
+
+
+async def test_aborted_compare_and_write_that_has_written_gets_good(slow_bench, slow_volume):
+    """After TASK ABORTED, the host's retry would miscompare against its own data."""
+    task = slow_bench.task("89 00 0000000000000000 000000 01", bytes(512) + b"n" * 512)
+    running = start(slow_bench, task)
+    await slow_volume.until_held("write")
+    reset = asyncio.create_task(
+        slow_bench.server.manage_tasks(slow_bench.nexus_b, TaskFunction.LOGICAL_UNIT_RESET, 0, 0)
+    )
+    await asyncio.sleep(0)
+    slow_volume.release()
+    await reset
+    assert task.is_aborted and task.find_abort_outcome(await running).status is ScsiStatus.GOOD
 
 
 async def test_nexus_loss_releases_the_reservation_after_its_last_write(slow_bench, slow_volume):

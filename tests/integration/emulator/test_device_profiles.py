@@ -250,9 +250,7 @@ def test_added_volume_emulates_and_its_missing_command_can_get_a_reply(iscsi_arr
 def test_missing_features_are_named_in_a_warning(iscsi_array_factory: ArrayFactory, caplog) -> None:
     iscsi_array_factory(["8M,emulate=tgt", "8M,emulate=lio"])
     (warning,) = (each for each in caplog.messages if "lacks" in each)
-    assert warning.endswith(
-        "lio promises features that pairvol lacks: TASK ABORTED status (TAS), commands 7Fh/0Dh A3h/05h"
-    )
+    assert warning.endswith("lio promises features that pairvol lacks: commands 7Fh/0Dh A3h/05h")
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,9 @@ def access() -> AccessControl:
 @pytest.fixture
 async def portal(access: AccessControl) -> AsyncIterator[IscsiPortal]:
     units = {lun: LogicalUnit(lun, MemoryVolume(1 << 20, 512), UnitIdentity(f"30095-{lun}")) for lun in (0, 1)}
-    portal = IscsiPortal(TARGET, DeviceServer(units), access=access)
+    server = DeviceServer(units)
+    portal = IscsiPortal(TARGET, server, access=access)
+    server.transports.add(portal)
     await portal.start("127.0.0.1:0")
     yield portal
     async with asyncio.timeout(5):
@@ -128,7 +130,8 @@ async def test_pending_write_is_aborted_by_a_reset_from_a_host_that_sees_its_lun
     r2t = await other.expect(R2TPdu)
     assert await manage(resetter, 6) is TaskFunctionResponse.COMPLETE
     other.send(_data_out(r2t))
-    assert await status(other, 1) == 2  # the reset's unit attention; the write gets no response
+    assert (await other.expect(ScsiResponsePdu)).status == 0x40  # TASK ABORTED
+    assert await status(other, 1) == 2  # the reset's unit attention
 
 
 def _data_out(r2t: R2TPdu) -> DataOutPdu:

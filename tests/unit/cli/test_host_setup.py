@@ -286,9 +286,8 @@ def test_later_check_ignores_open_disks_but_notices_a_standby_that_has_won(chang
     assert ("second, but the volumes are in use" in result.stderr) == bool(status)
 
 
-@pytest.mark.parametrize(("open_seconds", "status"), [(65, 0), (3600, 1)])
-def test_disk_that_udev_keeps_open_until_a_command_times_out_is_not_in_use(open_seconds: int, status: int) -> None:
-    """After a move of the service, the new owner's PREEMPT AND ABORT can abort a read by udev at the former owner."""
+@pytest.mark.parametrize(("open_seconds", "status"), [(2, 0), (3600, 1)])
+def test_disk_that_udev_keeps_open_briefly_is_not_in_use(open_seconds: int, status: int) -> None:
     fakes = (
         "step=test; now=0; iscsiadm() { false; }; list_sessions() { echo 1; }; list_names() { echo sda; }; "
         "udevadm() { now=$((now + ${2#--timeout=})); }; "

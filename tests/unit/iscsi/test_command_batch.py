@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.named_commands import build_command
+from storage_model.nexus import ITNexus
 from storage_model.standards.iscsi_pdu import (
     DataInPdu,
     RejectPdu,
@@ -104,6 +105,22 @@ async def test_only_aborted_writes_get_no_response(host: Host, function: TaskFun
         after.append(await host.receive())
     answered = [writes[0].itt, writes[2].itt] if function is TaskFunction.ABORT_TASK else []
     assert [pdu.itt for pdu in after if isinstance(pdu, ScsiResponsePdu)] == answered
+
+
+@pytest.mark.parametrize("kind", ["reads", "writes"])
+async def test_batch_that_another_nexus_aborts_gets_task_aborted(host: Host, kind: str) -> None:
+    if kind == "reads":
+        volume = await start_slow_reads(host)
+    else:
+        volume = mirrored(host, is_stalled=True)
+        host.send(host.writes(0, bytes(PAGE)), host.writes(8, bytes(PAGE)))
+        await wait_until(lambda: len(host.units[0].tasks) == 2, what="the writes")
+    other = ITNexus("iqn.2026-11.org.example:other", bytes(6), 1)
+    reset = asyncio.create_task(host.server.manage_tasks(other, TaskFunction.LOGICAL_UNIT_RESET, 0, 0))
+    await asyncio.sleep(0)
+    volume.complete(NotStarted("slow disk")) if kind == "reads" else volume.complete()
+    assert [pdu.status for pdu in await host.receive_many(2)] == [ScsiStatus.TASK_ABORTED] * 2
+    await reset
 
 
 async def test_ordered_command_waits_for_pending_writes(host: Host) -> None:

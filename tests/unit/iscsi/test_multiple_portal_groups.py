@@ -52,9 +52,6 @@ class Nexuses:
     ) -> TaskFunctionResponse:
         return TaskFunctionResponse.COMPLETE
 
-    def affected_luns(self, nexus: ITNexus, function: TaskFunction, lun: int) -> set[int]:
-        return set()
-
     def nexus_established(self, nexus: ITNexus, mask: LunMask | None = None, *, is_remote: bool = False) -> None:
         assert nexus not in self.here
         self.here.add(nexus)

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import replace
 
 import pytest
@@ -77,9 +77,6 @@ class FakeScsiPort:
                 future.set_result(None)
         await asyncio.sleep(0)
         self.waiting.clear()
-
-    def affected_luns(self, nexus: ITNexus, function: TaskFunction, lun: int) -> Collection[int]:
-        return {lun}
 
     def nexus_established(self, nexus: ITNexus, mask: LunMask | None = None, *, is_remote: bool = False) -> None:
         self.log.append(f"established {nexus.isid[-1]}{', remote' if is_remote else ''}")
@@ -233,16 +230,15 @@ async def test_nothing_is_received_after_a_cold_reset(
     assert await client.closed()
 
 
-async def test_reset_by_another_nexus_ends_writes_that_wait_for_data(connect: Connect) -> None:
+async def test_abort_without_status_frees_the_window_of_a_write_that_waits_for_data(
+    connect: Connect, portal: IscsiPortal
+) -> None:
     writer = await connect()
-    resetter = await connect()
     await writer.login()
-    await resetter.login(isid=bytes(6))
     write = ScsiCommandPdu(itt=1, write=True, expected_data_transfer_length=4096, cmd_sn=1)
     writer.send(write)
     assert (await writer.receive()).opcode == 0x31
-    resetter.send(TaskManagementRequestPdu(function=6, itt=3, cmd_sn=1))
-    assert isinstance(await resetter.receive(), TaskManagementResponsePdu)
+    portal.abort_queued([connection.nexus for connection in portal.logged_in], 0, has_status=False)
     writer.send(NopOutPdu(immediate=True, itt=9, cmd_sn=2))
     nop = await writer.receive()
     assert nop.opcode == 0x20 and getattr(nop, "max_cmd_sn", 0) == 1 + Limits().queue_depth

@@ -101,6 +101,7 @@ def test_all_commands_start_in_order_with_space_for_one_long_write(
 def test_queued_reserve_follows_the_reset_of_another_session() -> None:
     driver = log_in()
     driver.send(driver.write(1, LONG, attribute=ORDERED), driver.command(2, cdb=RESERVE_6.ljust(16, b"\0")))
-    driver.connection.abort_queued([0])
+    driver.connection.abort_queued(0, has_status=True)
+    driver.connection.complete_aborted_writes()
     driver.send()
     assert list_started(driver) == [2]

@@ -15,7 +15,7 @@ from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunc
 from tests.support.cdbs import RESERVE_6, TEST_UNIT_READY, read_cdb, write_cdb
 from tests.support.two_sites.array import BLOCK, Site
 from tests.support.two_sites.link import is_type
-from tests.support.two_sites.pairs import Pair
+from tests.support.two_sites.pairs import Pair, active_active_pair
 from tests.support.two_sites.reserving_hosts import Host, host
 
 PARAMETERS_CHANGED = 0x2A01
@@ -24,6 +24,7 @@ BUS_RESET = 0x2902
 PROTECTED = (7, 0x2702)
 STOPPED = (2, 0x0402)
 GOOD = ScsiStatus.GOOD
+ORWRITE = build_command("ORWRITE(16)", lba=0, blocks=1).cdb
 START = build_command("START STOP UNIT", start=True).cdb
 STOP = build_command("START STOP UNIT", start=False).cdb
 
@@ -202,6 +203,22 @@ async def test_reset_takes_effect_at_both_arrays(
     assert await there.take_unit_attentions() == [condition]
     assert protected(pair) == (False, False) and pair.a.lu.is_started and pair.b.lu.is_started
     assert pair.a.replica.record.committed.epoch == epoch
+
+
+async def test_reset_at_the_p_vol_lets_a_forwarded_write_complete() -> None:
+    """An abort there would look like a failure of replication, which hosts retry only after a delay."""
+    async with active_active_pair() as pair:
+        writer = host(pair.b, "writer", 0)
+        await writer.take_unit_attentions()
+        pair.a.disk.volume.hold("read")
+        writing = asyncio.create_task(pair.b.server.execute(writer.task(ORWRITE, b"w" * BLOCK)))
+        await pair.quiet()
+        resetting = asyncio.create_task(reset(pair.a))
+        await pair.quiet()
+        assert not resetting.done()
+        pair.a.disk.volume.release()
+        await resetting
+        assert (await writing).status is GOOD
 
 
 async def test_reset_aborts_commands_at_peer_and_waits_for_them(pair: Pair) -> None:

@@ -10,7 +10,7 @@ def test_mode_pages_follow_the_standard() -> None:
         ModePage.READ_WRITE_ERROR_RECOVERY: ("010a" + "00" * 10, "010a" + "00" * 10),
         ModePage.DISCONNECT_RECONNECT: ("020e" + "00" * 14, "020e" + "00" * 14),
         ModePage.CACHING: ("0812 04" + "00" * 17, "0812 04" + "00" * 17),
-        ModePage.CONTROL: ("0a0a 00 10 00 00 0000 ffff 0000", "0a0a 04 00 08 00 0000 0000 0000"),
+        ModePage.CONTROL: ("0a0a 00 10 00 40 0000 ffff 0000", "0a0a 04 00 08 00 0000 0000 0000"),
         ModePage.CONTROL_EXTENSION: ("4a01001c 01" + "00" * 27, "4a01001c" + "00" * 28),
         ModePage.INFORMATIONAL_EXCEPTIONS: ("1c0a" + "00" * 10, "1c0a" + "00" * 10),
     }
