@@ -3,6 +3,7 @@
 import logging
 from dataclasses import dataclass
 
+from storage_model.snapshot import UNLIMITED_BYTES
 from target.array.backends import Backend
 from target.array.unit_description import make_features, make_identity
 from target.array.volume_context import VolumeContext
@@ -24,6 +25,9 @@ class _UnitSnapshots:
 
     async def list_lasting(self) -> list[str]:
         return await self.snapshots.list_lasting(self.volume)
+
+    async def has_room_for_all_data(self) -> bool:
+        return await self.snapshots.measure_room(self.volume) == UNLIMITED_BYTES
 
     async def erase(self) -> None:
         await self.snapshots.erase(self.volume, "erased by SANITIZE")

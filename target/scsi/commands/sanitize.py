@@ -132,8 +132,8 @@ async def _run_operation(
         _check_unpaired(lu.pair)
 
     async def prepare() -> None:
-        if operation.is_sanitize:
-            await _check_no_snapshots(lu)  # only now, because ``lu.operation`` keeps new ones from being taken
+        # Check the snapshots only now, because ``lu.operation`` keeps new ones from being taken.
+        await (_check_no_snapshots if operation.is_sanitize else _check_snapshot_room)(lu)
         await _wait_for_other_tasks(lu, task)
 
     background = BackgroundOperation(lu, operation)
@@ -158,6 +158,20 @@ async def _check_no_snapshots(lu: LogicalUnit) -> None:
             list_names(names),
         )
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.COMMAND_SEQUENCE_ERROR)
+
+
+async def _check_snapshot_room(lu: LogicalUnit) -> None:
+    """Raise ``CheckCondition`` if a FORMAT UNIT could fail halfway, because the snapshots have no room for the data.
+
+    A failed format blocks reads and restores until another succeeds, so the snapshots would have to be deleted.
+    """
+    if (
+        lu.snapshots is not None
+        and await lu.snapshots.list_lasting()
+        and not await lu.snapshots.has_room_for_all_data()
+    ):
+        log.warning("LUN %d: FORMAT UNIT refused: its snapshots have no room for the old data; free some space", lu.lun)
+        raise CheckCondition(SenseKey.DATA_PROTECT, AscAscq.SPACE_ALLOCATION_FAILED_WRITE_PROTECT)
 
 
 def _check_unpaired(pair: PairCoordinator) -> None:

@@ -63,10 +63,14 @@ _ALLOWED_DURING_SANITIZE = _ALLOWED_DURING_FORMAT | {
 
 
 class UnitSnapshots(Protocol):
-    """The snapshots of a logical unit, as a SANITIZE sees them. The coroutines raise ``VolumeError``."""
+    """The snapshots of a logical unit, as a SANITIZE or FORMAT UNIT sees them. The coroutines raise ``VolumeError``."""
 
     async def list_lasting(self) -> list[str]:
         """Return the names of the snapshots that only an administrator or the retention may delete."""
+        ...
+
+    async def has_room_for_all_data(self) -> bool:
+        """Return True if the old data fits into the snapshots even if the whole volume is overwritten."""
         ...
 
     async def erase(self) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from storage_model.snapshot import compute_reserve_bytes
-from storage_model.standards.scsi_sense import SenseKey, decode_sense
+from storage_model.standards.scsi_sense import AscAscq, SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.waiting import wait_until
 from tests.support.backups import SECONDS, find_volume, read_all, small_file_system
@@ -24,6 +24,7 @@ DISK_BYTES = 64 * MIB
 RESERVE_BYTES = compute_reserve_bytes(DISK_BYTES)
 GOOD = "GOOD"
 NO_SPACE = "7/2707"
+FORMAT_UNIT = bytes([0x04, *bytes(5)])
 
 
 @pytest.fixture
@@ -185,6 +186,26 @@ async def test_volume_that_needs_the_full_site_continues_after_a_deletion(
     await wait_until_in_sync(sites)
     assert await overwrite(berlin, b"d") == GOOD
     assert await list_snapshots(full) == {"new": "valid"}
+
+
+async def test_format_unit_without_room_for_the_old_data_changes_nothing(sites: ManagedSites) -> None:
+    berlin = sites.berlin
+    await berlin.manage("volume add", name="db", size=str(SIZE_BYTES), mode="local")
+    assert await overwrite(berlin, b"a") == GOOD
+    await berlin.manage("snapshot create", name="db", snapshot="kept")
+    fill(berlin, RESERVE_BYTES + SIZE_BYTES // 2)
+    lun = (await find_volume(berlin, "db"))["lun"]
+    session = await berlin.admin_session()
+
+    refused = await execute_with_ua_retry(session, lun, FORMAT_UNIT, b"", 0, SECONDS)
+    assert decode_sense(refused.sense).asc_ascq == AscAscq.SPACE_ALLOCATION_FAILED_WRITE_PROTECT
+    assert await read_all(berlin, "db") == [b"a" * SIZE_BYTES]
+
+    (berlin.state / "filler").unlink()
+    assert (await execute_with_ua_retry(session, lun, FORMAT_UNIT, b"", 0, SECONDS)).status == 0
+    await session.logout()
+    await berlin.manage("snapshot restore", name="db", snapshot="kept", force=True)
+    assert await read_all(berlin, "db") == [b"a" * SIZE_BYTES]
 
 
 async def test_retention_replaces_snapshots_on_a_full_disk(sites: ManagedSites) -> None:
