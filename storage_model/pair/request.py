@@ -22,6 +22,7 @@ from storage_model.pair.record import (
     derive_wwid,
     next_unused_epoch,
     with_quarantined,
+    with_winner,
 )
 from storage_model.pair.resync_image import is_partly_overwritten
 from storage_model.pair.states import TRANSITIONS, FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
@@ -41,7 +42,10 @@ class PairRequest(Stored, frozen=True):
     expected_epoch: Uint32 = required(0)
     """The request fails unless this is the committed epoch (compare-and-set). 0 makes it unconditional."""
     claim: ITNexus | None = required(None)
-    """The nexus that claims ownership of a quorum volume or, with RELEASE, gives it up."""
+    """The nexus that claims ownership of a quorum volume or, with RELEASE, gives it up.
+
+    A RELEASE without one is an operator's, and also lifts the fence.
+    """
     fence: FenceLevel | None = required(None)
     good_side: Side = required(Side.NONE)
     s_vol_writable: bool = False
@@ -74,8 +78,15 @@ class PairRequest(Stored, frozen=True):
             return self.should_arm
         return self.verb in (PairVerb.SELECT_ARBITER, PairVerb.HAND_OVER, PairVerb.GROW, PairVerb.CONFIGURE)
 
+    @property
+    def lifts_fence(self) -> bool:
+        """True if the request lets all hosts write to the quorum disk's group again."""
+        return self.verb is PairVerb.RELEASE and self.claim is None
+
     def describe(self, sites: SiteNames) -> str:
         """Return the name of the request for the log. A shim's claim is named for the host's command."""
+        if self.lifts_fence:
+            return "lifting of the fence"
         if self.claim is not None and self.verb not in (PairVerb.RELEASE, PairVerb.TAKEOVER):
             return f"RESERVE by {self.claim.initiator_name}"
         return self.verb.describe(sites)
@@ -112,6 +123,7 @@ def next_epoch(
     renews_wwid: bool = False,
     settings: PairSettings | None = None,
     is_active_active: bool = False,
+    can_store_winner: bool = False,
 ) -> PairEpoch:
     """Return the pair's next epoch: the state, roles and quorum owner that result from ``request``.
 
@@ -119,7 +131,8 @@ def next_epoch(
     the split. ``volume_ids`` holds the unpaired WWIDs of both volumes by array serial number.
     ``joins_group`` is True if a CREATE would add a pair with automatic failover to an existing group. With
     ``renews_wwid``, a resync gives the pair a new WWID (:func:`needs_new_wwid`). ``settings`` are the configured
-    ones, which CREATE and CONFIGURE bring into force. Raises PairRefused.
+    ones, which CREATE and CONFIGURE bring into force. ``can_store_winner`` is True if the peer reads
+    ``PairEpoch.winner``. Raises PairRefused.
     """
     _check_preconditions(record, request, is_quorum=quorum)
     committed = record.basis
@@ -149,6 +162,7 @@ def next_epoch(
         is_repair=False,
         arbiter=request.arbiter,  # the previous arbiter's register may already have been used
     )
+    base = with_winner(base, committed, can_store=quorum and can_store_winner)
 
     if request.verb in _ADJUSTING_VERBS:
         return _adjusted_epoch(base, committed, request, settings, is_active_active=is_active_active)
@@ -169,7 +183,7 @@ def next_epoch(
 
     assert request.verb in _RESYNC_VERBS, f"unhandled verb {request.verb}"
     _check_owner(record, request, is_swap=new_role is not role)
-    value = _resync_epoch(base, record, request, new_role, p_vol_written)
+    value = with_winner(_resync_epoch(base, record, request, new_role, p_vol_written), base)
     return _with_new_wwid(value) if renews_wwid else value
 
 
@@ -389,7 +403,14 @@ def _split_epoch(base: PairEpoch, record: PairRecord, request: PairRequest) -> P
 
 
 def _release_epoch(base: PairEpoch, record: PairRecord, request: PairRequest) -> PairEpoch:
-    if not record.committed.is_owned_by(request.serial, request.claim):
+    committed = record.committed
+    if request.lifts_fence:
+        is_armed = committed.should_arm or record.state is PairState.PSUS
+        if committed.owner is not None and not is_armed:
+            raise PairRefused(Refusal.OWNED, committed.owner)  # its cluster is running, and needs the fence
+        return replace(base, owner=None, winner=None if base.winner is None else "")
+
+    if not committed.is_owned_by(request.serial, request.claim):
         raise PairRefused(Refusal.EPOCH_CHANGED, "the nexus is not the owner")
     return replace(base, owner=None, s_vol_writable=False)
 
@@ -538,6 +559,7 @@ def make_takeover_epoch(
         settings=committed.settings,
         is_half_copied=record.has_half_copy(request.serial) or promotes_half_copy,
     )
+    value = with_winner(value, committed)
     return value if keeps_wwid else _with_new_wwid(value)
 
 
@@ -641,13 +663,13 @@ def make_ownership_epoch(record: PairRecord, request: PairRequest) -> PairEpoch:
     committed = record.basis
     base = replace(committed, epoch=committed.epoch + 1, state=PairState.PSUE, group="", should_arm=True)
 
-    if request.claim is None:
-        return base
     if request.verb is PairVerb.RELEASE:
         return _release_epoch(base, record, request)
+    if request.claim is None:
+        return base
 
     if committed.should_arm or committed.is_owned_by(request.serial, request.claim):
-        return replace(base, owner=Owner(request.serial, request.claim), should_arm=False)
+        return with_winner(replace(base, owner=Owner(request.serial, request.claim), should_arm=False), committed)
     if committed.owner is None:
         raise PairRefused(Refusal.SUSPENDED_BY_ERROR)
     raise PairRefused(Refusal.OWNED, committed.owner)

@@ -135,6 +135,8 @@ class WorkBytes(NamedTuple):
 
 
 _MAX_PROBLEM_CHARACTERS = 300
+_MORE_FLAGS = {"has_write_fence": 0x01}
+"""The boolean fields that share one byte, and their bits."""
 _IMAGE = c.Struct(
     "state" / c.Byte,
     "created_at" / c.Int64ub,
@@ -173,7 +175,7 @@ _STATUS = c.Struct(
     "is_isolated" / c.Flag,
     "is_armed_mirror" / c.Flag,
     "is_writing_through" / c.Flag,
-    "reserved_tail" / c.Padding(1),
+    "more_flags" / c.Byte,
     "host_service" / c.Byte,
     "stale_lun_sessions" / c.Int16ub,
     "verified_bytes" / c.Int64ub,
@@ -207,6 +209,7 @@ class PairStatus:
     - ``is_isolated``: the array has dropped the link, because it cannot write to its state directory.
     - ``is_armed_mirror``: the quorum disk has armed itself, so ``state`` is PSUS although its writes are mirrored.
     - ``is_writing_through``: the array serves alone, and makes each write durable before it gets GOOD.
+    - ``has_write_fence``: the volume is a quorum disk, and both arrays let only its latest winner write to its group.
     - ``stale_lun_sessions``: the number of sessions that still know the LUN by its previous WWID. Their commands are
       rejected until an operator reattaches their hosts.
     - ``is_name_shared``: the pair's name also selects other pairs. It is not encoded; see :func:`mark_shared_names`.
@@ -242,6 +245,7 @@ class PairStatus:
     is_isolated: bool = False
     is_armed_mirror: bool = False
     is_writing_through: bool = False
+    has_write_fence: bool = False
     host_service: HostService = HostService.READ_WRITE
     is_progress_known: bool = True
     unreadable: Extents = ()
@@ -380,6 +384,7 @@ class PairStatus:
         owner = self.owner or ITNexus("", bytes(6), 0)
         fields = {name: getattr(self, name) for name in self.__slots__ if name != "owner"}
         fields.update(owner_isid=owner.isid, owner_target_port=owner.target_port, owner_name=owner.initiator_name)
+        fields["more_flags"] = sum(bit for name, bit in _MORE_FLAGS.items() if fields[name])
         has_tail = self.site or self.peer_site or self.image or self.reported_work
         fields["sites"] = [self.site, self.peer_site] if has_tail else None
         if self.image is not None:
@@ -398,6 +403,7 @@ class PairStatus:
             if fields.owner_name:
                 owner = ITNexus(fields.owner_name, bytes(fields.owner_isid), fields.owner_target_port)
             plain = {name: fields[name] for name in cls.__slots__ if name not in _CONVERTED_FIELDS}
+            plain |= {name: bool(fields.more_flags & bit) for name, bit in _MORE_FLAGS.items()}
             site, peer_site = fields.sites or ("", "")
 
             return cls(
@@ -435,4 +441,4 @@ def _decode_image(fields: Mapping[str, Any]) -> ImageStatus:
 
 _CONVERTED_FIELDS = frozenset(
     "role state fence flags verify arbiter host_service protection owner unreadable mismatches".split()
-) | {"site", "peer_site", "image", "reported_work", "is_name_shared"}
+) | {"site", "peer_site", "image", "reported_work", "is_name_shared", *_MORE_FLAGS}

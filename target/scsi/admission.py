@@ -9,7 +9,8 @@ runs it once per batch. The order follows the status precedence of SAM-5 5.3.3 a
 4. The replica of a paired LU is current, unless the command only describes the LU or manages its pair.
 5. No forbidden CDB bit is set.
 6. The medium is ready and, for a write, not write-protected.
-7. The pair or gateway of the LU allows the access. Only its owner may write to a quorum disk, or change its LU.
+7. If the LU's consistency group has a quorum disk, no other host has last won it, unless the command changes nothing.
+8. The pair or gateway of the LU allows the access. Only its owner may write to a quorum disk, or change its LU.
 
 RESERVATION CONFLICT and DATA PROTECT are *final*: hosts do not retry them on another path. The device server reports
 them for a paired LU only after the pair has confirmed that this path works.
@@ -135,6 +136,12 @@ class Admission:
             if self._masks and nexus in self._masks and self._masks[nexus].read_only:
                 raise CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
 
+        winner = lu.write_fence.winner
+        if winner and winner != nexus.initiator_name and lu.pair is not None and _is_fenced(lu, nexus, row, cdb):
+            if cdb:  # the fast path also checks for writes that no host has sent
+                lu.write_fence.log_refusal(lu.lun, nexus, row.name, is_event=not lu.pair.is_quorum)
+            return ScsiStatus.RESERVATION_CONFLICT
+
         # Last, because a write that gets this far may make its host the owner of a quorum volume.
         if coordinator is None or nexus is PEER_NEXUS:
             return _GOOD
@@ -157,6 +164,15 @@ class Admission:
             return self.check(lu, nexus, row, b"", None) is _GOOD
         except (CheckCondition, VolumeError):
             return False
+
+
+def _is_fenced(lu: LogicalUnit, nexus: ITNexus, row: CommandRow, cdb: bytes) -> bool:
+    """Return True if the command would change the LU, and the winner of its group's quorum disk excludes the sender."""
+    if nexus is PEER_NEXUS or not lu.write_fence.excludes(nexus):
+        return False
+    if row.writes or row.operation_code == OperationCode.EXTENDED_COPY:
+        return True
+    return row.operation_code in _CHANGES_UNIT and is_conflict(Exclusion.EVERYTHING, row, cdb)
 
 
 def _check_accessible(lu: LogicalUnit, row: CommandRow) -> None:

@@ -1,13 +1,17 @@
 """A paired logical unit and its hosts, as its replica sees them. [C]"""
 
+from asyncio import Event
 from collections.abc import Collection, Mapping
 
 from storage_model.nexus import ITNexus
 from target.catalog.tuning import Tuning
+from target.scsi.commands.table import find_row
 from target.scsi.device_server import DeviceServer
+from target.scsi.unit.aborts import abort_for_sender
 from target.scsi.unit.activity import VolumeActivity
 from target.scsi.unit.alua_report import announce_changes
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
+from target.scsi.unit.task import ScsiTask
 
 
 class LocalUnit:
@@ -17,6 +21,7 @@ class LocalUnit:
         self._server = server
         self._lu = lu
         self.activity = VolumeActivity(server.activity, lu.activity)
+        lu.write_fence.scope = server.faults
 
     def is_busy(self) -> bool:
         return self._lu.operation is not None or self._lu.is_restoring
@@ -56,5 +61,33 @@ class LocalUnit:
     def on_access_changed(self) -> None:
         announce_changes(self._server, self._lu)
 
+    def set_winner(self, initiator_name: str) -> None:
+        lu = self._lu
+        fence = lu.write_fence
+        if initiator_name == fence.winner:
+            return
+        fence.set_winner(initiator_name)
+
+        # The admission check stops the losers' later writes. It has already passed those that are in the task set.
+        writes = [task for task in lu.tasks.all() if _is_write(task)]
+        losers = {nexus for nexus in self._server.nexuses.logged_in if fence.excludes(nexus)}
+        aborted = [task for task in writes if fence.excludes(task.nexus)]
+        abort_for_sender(self._server.transports, lu, aborted, losers, None)
+
+        # A write that an earlier win has aborted may still be running. A dormant one will never start.
+        fence.drained = Event()
+        running = [task for task in writes if task.is_aborted and not lu.tasks.is_dormant(task)]
+        lu.tasks.call_when_ended(running, fence.drained.set)
+
+    @property
+    def losers_drained(self) -> Event:
+        return self._lu.write_fence.drained
+
     def on_resized(self) -> None:
         self._lu.on_capacity_changed()
+
+
+def _is_write(task: ScsiTask) -> bool:
+    """Return True for a command that changes the medium. The writes of an EXTENDED COPY are tasks of their own."""
+    row = find_row(task.cdb.ljust(16, b"\0"))
+    return row is not None and row.writes

@@ -150,6 +150,8 @@ class Site(IscsiArray):
         volumes = tuple(volume.name for volume in config.volumes)
         added = self.submit(HOST_ADD, HostAddRequest(initiator_name, volumes, near=self.name, chap=True)).result()
         assert added.chap is not None
+        if (contenders := self.testbed.scsi_hooks.contenders) is not None:
+            contenders.add(initiator_name)
 
         url = self.url
         if added.shim is not None:

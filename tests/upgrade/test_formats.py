@@ -29,7 +29,7 @@ STEPS = {
     "vault": "add a step to VAULT_RECORDS in target/migrations/vault_records.py",
     "api": "raise API_VERSION in target/api/protocol.py, and keep serving the previous paths",
 }
-HANDLED_CHANGES: dict[str, str] = {}
+HANDLED_CHANGES = {"link _STATUS": "a byte of padding, which 0.6.0 sends as 0 and ignores, has become flags"}
 """The declarations that no longer accept all data of the previous release, and the reason why that is safe."""
 
 

@@ -195,8 +195,12 @@ class PairGroup:
         Return the reply frame. Raises RemoteProtocolError.
         """
         if frame.type is FrameType.PROPOSE:
+            winner = self.replicas.winner
             vote = await self.votes.handle_proposal(frame)
             self._hold_for_peer.release()
+            # The leader returns GOOD to its host after this vote. The claim of a local host waits by itself.
+            if self.replicas.winner != winner and not any(each.owner.recorded for each in self.replicas.values()):
+                await self.replicas.drain_losers()
             suspended = [each for each in self.replicas.values() if each.is_leader and each.state is PairState.PSUE]
             # An epoch that is itself in PSUE is a handover, which no immediate resync follows.
             if any(each.record.committed.state is not PairState.PSUE for each in suspended):

@@ -74,6 +74,7 @@ def build_pair_status(replica: Replica, of_group: Protection | None = None) -> P
         is_isolated=replica.group.is_isolated,
         is_armed_mirror=replica.record.visible_state is not replica.state,
         is_writing_through=must_write_through(replica),
+        has_write_fence=committed.winner is not None,
         is_progress_known=report is not None,
         unreadable=() if report is None else report.unreadable,
         mismatches=replica.record.mismatches,

@@ -1,5 +1,6 @@
 """The surroundings of an abandoned replica, whose late I/O must not affect its successor. [C]"""
 
+from asyncio import Event
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TypeVar
@@ -17,6 +18,8 @@ class Detached:
 
     def __init__(self) -> None:
         self.activity = VolumeActivity(ArrayActivity(), UnitActivity())
+        self.losers_drained = Event()
+        self.losers_drained.set()
 
     def is_busy(self) -> bool:
         return False
@@ -52,6 +55,9 @@ class Detached:
         return
 
     def on_access_changed(self) -> None:
+        return
+
+    def set_winner(self, initiator_name: str) -> None:
         return
 
     def on_resized(self) -> None:

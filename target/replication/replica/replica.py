@@ -14,7 +14,7 @@ The rules that need no state of their own are functions of a replica, in the mod
 """
 
 import logging
-from asyncio import Lock
+from asyncio import Event, Lock
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
@@ -121,6 +121,15 @@ class ReplicaUnit(Protocol):
 
     def on_access_changed(self) -> None:
         """Handle a change of the record or the connection, either of which may change the reported ALUA states."""
+        ...
+
+    def set_winner(self, initiator_name: str) -> None:
+        """Let only that host write, or all hosts if the name is "". Abort the writes that others have in flight."""
+        ...
+
+    @property
+    def losers_drained(self) -> Event:
+        """The event that is set once the writes that :meth:`set_winner` has aborted have ended."""
         ...
 
     def on_resized(self) -> None:

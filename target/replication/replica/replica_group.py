@@ -120,6 +120,8 @@ class ReplicaGroup(dict[str, Replica]):
 
         self.changes = ChangeSignal()
         """Notified after a change of a record, of a pair's connection, or of the set of replicas."""
+        self.winner = ""
+        """The initiator name of the only host that may write to the group's volumes, or "" if all hosts may."""
         self.is_partitioned = False
         """True while a tiebreak is deciding which array continues. The tiebreak sets and clears it."""
         self.is_isolated = False
@@ -137,7 +139,34 @@ class ReplicaGroup(dict[str, Replica]):
         replicas = {**self, replica.identity.name: replica}
         self.clear()
         self.update((pair, replicas[pair]) for pair in lock_order(replicas))
+        self.update_fence()
         self.changes.notify()
+
+    def update_fence(self) -> None:
+        """Let only the latest winner of the group's active/passive quorum disk write to the group's volumes.
+
+        If a hand-written group has several such disks, they may have different winners, and each fences only itself.
+        """
+        disks = {name: each for name, each in self.items() if each.identity.is_won_by_claim}
+        winners = {name: each.record.find_sole_writer(each.identity.serial) for name, each in disks.items()}
+        self.winner = next(iter(winners.values())) if len(winners) == 1 else ""
+        for name, replica in self.items():
+            replica.unit.set_winner(winners.get(name, self.winner))
+
+    @property
+    def has_losers_writes(self) -> bool:
+        """True while a write that the last win has aborted can still change a local replica."""
+        return bool(self._list_undrained())
+
+    async def drain_losers(self) -> None:
+        """Wait until :attr:`has_losers_writes` is False. The caller holds no lock or gate, which they may await."""
+        while undrained := self._list_undrained():
+            await undrained[0].unit.losers_drained.wait()
+
+    def _list_undrained(self) -> list[Replica]:
+        # A read-only S-VOL got its role behind the write gate, so no write of a host reaches it.
+        writable = (each for each in self.values() if each.role is not PairRole.S_VOL or each.record.is_s_vol_writable)
+        return [each for each in writable if not each.unit.losers_drained.is_set()]
 
     @property
     def members(self) -> list[Replica]:
@@ -159,7 +188,8 @@ class ReplicaGroup(dict[str, Replica]):
     def make_detached(self, replica: Replica) -> "ReplicaGroup":
         """Return a group without a tiebreak that has only ``replica``, which a successor is about to replace here."""
         group = ReplicaGroup(self.name, self._store, self.now, self._listener)
-        group.add(replica)
+        group.sites = self.sites
+        group[replica.identity.name] = replica  # not with add, which would lift the fence of the LU
         return group
 
     def records(self, pairs: Collection[str]) -> dict[str, PairRecord]:
@@ -243,6 +273,8 @@ class ReplicaGroup(dict[str, Replica]):
 
         for pair, record in records.items():  # no await, so that no task sees a partial update
             replicas[pair].apply_record(record, faults.get(pair, ""))
+        if any(replicas[pair].identity.is_won_by_claim for pair in records):
+            self.update_fence()
         if self.on_saved is not None:
             self.on_saved()
         if self.images is not None:

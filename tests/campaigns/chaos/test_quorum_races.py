@@ -66,9 +66,10 @@ def test_win_is_a_violation_only_within_a_tenure(renewed_at: float, has_released
 def test_write_is_a_violation_if_it_was_sent_after_the_fencing(sent_at: float, is_violation: bool) -> None:
     violations: list[str] = []
     history = ClusterHistory(lambda invariant, text: violations.append(text))
-    history.acquisitions += [Success("old", 0.0, 1.0), Success("new", 2.0, 3.0)]
+    history.claimed_at["old"] = 1.0
+    history.on_reserved(Success("new", 2.0, 3.0))
 
-    history.check_data_write(Success("old", sent_at, 4.0), history.acquisitions[0])
+    history.check_not_fenced("old", sent_at, "wrote")
 
     assert bool(violations) is is_violation
 

@@ -31,6 +31,7 @@ from target.replication.control.restart import fence_after_restart
 from target.replication.replica import record_changes
 from target.replication.replica.detached import Detached
 from target.replication.replica.dirty_regions import DirtyRegions
+from target.replication.replica.replica import ReplicaUnit
 from target.replication.replica.throttle import Throttle
 from target.replication.resync.resync_queue import ResyncQueue
 from target.runtime.pacer import Pacer
@@ -219,6 +220,19 @@ async def _await_nothing(*arguments: object) -> None:
     pass
 
 
+class _FenceOnly(Detached):
+    """A ``ReplicaUnit`` that passes only the fence on to the real ``unit``."""
+
+    def __init__(self, unit: ReplicaUnit) -> None:
+        super().__init__()
+        self._unit = unit
+        self.losers_drained = unit.losers_drained
+
+    def set_winner(self, initiator_name: str) -> None:
+        self._unit.set_winner(initiator_name)
+        self.losers_drained = self._unit.losers_drained
+
+
 class _Member:
     """One pair at this array, exported as logical unit ``lun``. Also serves as the pair's bitmap store."""
 
@@ -251,7 +265,7 @@ class _Member:
         self.replica = self.control.replica
         # To keep the state space small, the model has no unit attentions from the pair, and no grace period. It
         # replicates mode pages and resets only for active/active pairs.
-        self.replica.unit = Detached()
+        self.replica.unit = _FenceOnly(self.replica.unit)
         self.replica.peer.grace_seconds = 0.0
         if not identity.is_active_active:
             vars(self.control.lu_sync).update(on_connected=_do_nothing, replicate=_await_nothing)
@@ -707,7 +721,7 @@ def _awaken(future: "Future[None]") -> None:
 def _unit_state(unit: LogicalUnit) -> Any:
     commands = _tasks_of(unit.tasks)
     attentions = _attentions_of(unit.unit_attentions)
-    return unit.reservation.holder, unit.aptpl.lock, commands, attentions, unit.range_lock
+    return unit.reservation.holder, unit.aptpl.lock, commands, attentions, unit.range_lock, unit.write_fence.winner
 
 
 def _tasks_of(tasks: TaskSet) -> Any:

@@ -3,6 +3,7 @@
 from dataclasses import replace
 from typing import Any
 
+from storage_model.pair import request
 from storage_model.pair import tiebreak as agreed
 from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.request import PairRequest
@@ -16,9 +17,13 @@ from target.replication.failover.tiebreak import Tiebreak
 from target.replication.replica import quorum_state
 from target.replication.replica.owner_nexus import OwnerNexus
 from target.replication.replica.replica import Replica
+from target.replication.replica.replica_group import ReplicaGroup
 from target.replication.witness.store import GuardedResult
+from target.scsi import local_unit
+from target.scsi.local_unit import LocalUnit
 from tests.campaigns.model_check.active_active_mutants import forget_power_loss
 from tests.campaigns.model_check.active_active_world import Request
+from tests.campaigns.model_check.array_machine import LUN
 from tests.campaigns.model_check.failover_world import FailoverWorld
 from tests.campaigns.model_check.mutant import Mutant, Patches
 from tests.campaigns.model_check.scope import SCOPES
@@ -51,6 +56,10 @@ def _arbitrates_before_tiebreak() -> Patches:
     return [(quorum_state, "can_arbitrate_alone", lambda replica: replica.is_leader and not replica.is_connected)]
 
 
+def _earlier_owner_writes() -> Patches:
+    return [(OwnerNexus, "write_status", lambda *_: ScsiStatus.GOOD), (LocalUnit, "set_winner", lambda *_: None)]
+
+
 def _claim_moves_one_pair() -> Patches:
     original = Requests._make_change
 
@@ -66,6 +75,31 @@ def _preempt_is_local() -> Patches:
     return [(PairReservations, "_can_commit_alone", is_reserved)]
 
 
+def _only_the_disk_is_fenced() -> Patches:
+    original = LocalUnit.set_winner
+
+    def set_winner(self: LocalUnit, initiator_name: str) -> None:
+        original(self, initiator_name if self._lu.lun == LUN else "")
+
+    return [(LocalUnit, "set_winner", set_winner)]
+
+
+def _forgets_winner(owner: Any, function: str) -> Patches:
+    """Let the function of that name, which returns an epoch, lift the fence."""
+    original = getattr(owner, function)
+    return [(owner, function, lambda *arguments, **named: replace(original(*arguments, **named), winner=""))]
+
+
+def _restart_lifts_fence() -> Patches:
+    original = ReplicaGroup.add
+
+    def add(self: ReplicaGroup, replica: Replica) -> None:
+        original(self, replica)
+        replica.unit.set_winner("")
+
+    return [(ReplicaGroup, "add", add)]
+
+
 FAILOVER = (
     Mutant("arbiter-ignores-swap", "a primary that is the arbiter continues although a swap is in doubt",
            SCOPES["failover-swap-primary"], _arbiter_ignores_swap, "F2"),
@@ -78,7 +112,7 @@ FAILOVER = (
     Mutant("renewal-unconfirmed", "a renewal needs neither the peer nor the tiebreak", SCOPES["failover-unaware"],
            lambda: [(quorum_owner, "check_up_to_date", _do_nothing)], "F3"),
     Mutant("earlier-owner-writes", "only the local reservation keeps an earlier owner from writing",
-           SCOPES["failover-rival"], lambda: [(OwnerNexus, "write_status", lambda *_: ScsiStatus.GOOD)], "F3"),
+           SCOPES["failover-rival"], _earlier_owner_writes, "F3"),
     Mutant("takeover-keeps-withdrawn", "a claim that was withdrawn in doubt stays the owner after the tiebreak",
            SCOPES["failover-claim"], lambda: [(QuorumOwner, "_release_if_withdrawn", lambda self: None)], "F4"),
     Mutant("release-awaits-peer", "a release during the tiebreak is not repeated by the winner",
@@ -95,4 +129,16 @@ FAILOVER = (
            SCOPES["failover-stop-primary"], lambda: [(PairGroup, "hand_over", _do_nothing)], "F7"),
     Mutant("preempt-is-local", "a PREEMPT completes without the secondary, which then takes over",
            SCOPES["failover-fencing"], _preempt_is_local, "F8"),
+    Mutant("data-not-fenced", "a win fences only the quorum disk", SCOPES["failover-loser-release"],
+           _only_the_disk_is_fenced, "F9"),
+    Mutant("loser-not-drained", "a win neither aborts nor awaits the former owner's writes",
+           SCOPES["failover-loser-in-flight"], lambda: [(local_unit, "_is_write", lambda task: False)], "F9"),
+    Mutant("release-lifts-fence", "a RELEASE lets all hosts write", SCOPES["failover-loser-release"],
+           lambda: _forgets_winner(request, "_release_epoch"), "F9"),
+    Mutant("takeover-lifts-fence", "a failover lets all hosts write", SCOPES["failover-loser-crash"],
+           lambda: _forgets_winner(agreed, "make_takeover_epoch"), "F9"),
+    Mutant("handover-lifts-fence", "a planned stop lets all hosts write", SCOPES["failover-loser-stop"],
+           lambda: _forgets_winner(request, "_handover_epoch"), "F9"),
+    Mutant("restart-lifts-fence", "an array that starts lets all hosts write", SCOPES["failover-loser-crash"],
+           _restart_lifts_fence, "F9"),
 )  # fmt: skip

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from storage_model.pair.record import PairEpoch
-from storage_model.pair.states import PairState
+from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.tiebreak import is_p_vol_arbiter
 from storage_model.reservations.persistent import ReservationType
 from storage_model.standards.scsi_cdb import PrOutAction
@@ -176,14 +176,30 @@ class FailoverWorld(OperatedWorld):
         host = state.hosts[number]
         if host.is_preempted:
             raise InvariantViolated(f"F8: host {number + 1} got GOOD for a write after it was preempted")
-        if self.scope.written_lun != LUN or state.beyond.is_forced:
+        if self._is_fenced(state, number, host.rival_epoch):
+            invariant = "F3" if self.scope.written_lun == LUN else "F9"
+            raise InvariantViolated(f"{invariant}: host {number + 1} got GOOD for a write after another host's win")
+
+    def _is_fenced(self, state: State, number: int, rival_epoch: int) -> bool:
+        """Return True if another host has won ``rival_epoch``, and no claim of this host can have committed since.
+
+        A claim can commit although its host gets RESERVATION CONFLICT.
+        """
+        own_epoch = max((epoch for epoch, each in state.beyond.cluster.wins if each == number), default=0)
+        return rival_epoch > own_epoch and not state.beyond.is_forced
+
+    def _check_landing(self, before: State, after: State, site: int) -> None:
+        """Check a host's write that has reached the primary at ``site`` against the wins that hosts there know of."""
+        lun = self.scope.written_lun
+        view = self.view(after, site)
+        content = view.image.pairs[lun].content
+        if content == self.view(before, site).image.pairs[lun].content or view.role is not PairRole.P_VOL:
             return
 
-        # Any host may write a quorum disk that has no owner.
-        latest = max((self.view(state, site).records[0].committed for site in (0, 1)), key=lambda each: each.epoch)
-        own_epoch = max((epoch for epoch, each in state.good if each == number), default=0)
-        if host.rival_epoch > own_epoch and latest.owner is not None and not self.is_owner(latest, number):
-            raise InvariantViolated(f"F3: host {number + 1} got GOOD for a write after another host's win")
+        for number, host in enumerate(before.hosts):
+            wins = (epoch for epoch, each in before.good if each != number and self.scope.sites[each] == site)
+            if host.writing == content and self._is_fenced(after, number, max(wins, default=0)):
+                raise InvariantViolated(f"F9: a write of host {number + 1} has landed after another host's win")
 
     def _array_step(self, state: State, site: int, step: Event) -> State:
         after = super()._array_step(state, site, step)
@@ -197,7 +213,10 @@ class FailoverWorld(OperatedWorld):
 
         old = self.view(state, site).records[0].committed
         new = view.records[0].committed
-        return after if old.owner == new.owner else self._change_owner(after, site, old, new)
+        if old.owner != new.owner:
+            after = self._change_owner(after, site, old, new)
+        self._check_landing(state, after, site)
+        return after
 
     def _check_alone(self, state: State) -> None:
         serves = [self.active_active_view(state, site).serves for site in (0, 1)]
@@ -219,7 +238,8 @@ class FailoverWorld(OperatedWorld):
         was_armed = old.should_arm or old.state is PairState.PSUS
         if deposed and new.p_serial == SERIALS[site] and not was_armed:
             raise InvariantViolated(f"F5: host {min(deposed) + 1} loses a disk that is not armed, at a surviving array")
-        return self._cluster(state, entitled=entitled - deposed)
+        wins = {(new.epoch, host) for host in self.scope.hosts if self.is_owner(new, host)}
+        return self._cluster(state, entitled=entitled - deposed, wins=state.beyond.cluster.wins | wins)
 
     def _has_second_vote(self, state: State, site: int, value: PairEpoch) -> bool:
         """Return True if the peer's durable record, or the arbiter that it names, lets the array commit ``value``."""

@@ -38,6 +38,7 @@ CHECKED = {
     "F6": "the primaries of a group stay together",
     "F7": "after a single fault or a planned stop, one array continues, and its hosts can renew or win",
     "F8": "after GOOD for a PREEMPT, no new write of the preempted node gets GOOD at either array",
+    "F9": "after GOOD for a win, no write of another host lands at the winner's array, or gets GOOD, until a later win",
     "S1": "at most one array of an active/active pair is standalone",
     "S2": "reads and writes of an active/active pair are linearizable",
     "S3": "after a single fault, one array of an active/active pair takes over",

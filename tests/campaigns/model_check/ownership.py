@@ -46,5 +46,7 @@ class ClusterState(NamedTuple):
     """The hosts that got GOOD and have not released, until their array restarts or commits another owner."""
     restarted: frozenset[int] = frozenset()
     """The sites whose arrays have restarted."""
+    wins: frozenset[tuple[int, int]] = frozenset()
+    """The epoch and the host of each claim that an array has committed."""
     has_preempted: bool = False
     """Whether a PREEMPT of the first owner's key has completed with GOOD."""

@@ -26,6 +26,7 @@ class Invariant(Enum):
 
     # Reservations
     ONE_OWNER = "only the owner of the quorum disk gets GOOD for a RESERVE or a write"
+    WINNER_ALONE = "after a win of the quorum disk, no write of another node lands, and no paced RESERVE wins it back"
     RESERVATION_STATE = "both arrays have the same reservation state, and it explains the results that hosts saw"
     RESERVATION_ENFORCED = "no host writes to an active/active volume that another host has reserved"
     FENCING = "after PREEMPT AND ABORT, no write of the preempted host reaches the volume"

@@ -4,6 +4,7 @@ No operator repairs anything. ``tests.campaigns.chaos.quorum.history`` checks sa
 """
 
 import asyncio
+import time
 from collections.abc import Awaitable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
@@ -62,6 +63,7 @@ class _CheckedNode(Node):
 
     async def _write(self, path: Client, lun: int, lba: int, value: int, *, fua: bool) -> None:
         write = self._durability.begin_write(_PAIRS[lun], value)
+        self._cluster.writers[value] = self.name
         await super()._write(path, lun, lba, value, fua=fua)
         array = self.site if path is self._near else self._peer
         self._durability.on_write_acknowledged(write, array, fua=fua)
@@ -115,11 +117,19 @@ class QuorumCluster:
         self._voted = asyncio.Event()
         for array in sites.arrays:
             array.state.saved = partial(self._on_saved, array.serial)
+            array.disk.landed = partial(self._on_landed, array)
 
     @property
     def checked(self) -> tuple[int, int]:
         """The numbers of checked reads and writes, and of successful commands to the quorum disk."""
         return sum(map(len, self._history.blocks.values())), len(self._history.quorum_commands)
+
+    def _on_landed(self, array: SimulatedArray, pair: str, value: int) -> None:
+        """Check the first landing of a write against the wins at that array. A later one is a mirror's or a copy's."""
+        if writer := self._cluster.writers.pop(value, ""):
+            local = {host.name for host in self._hosts if host.array == array.name}
+            action = f"had a write land on {pair} at {array.name}"
+            self._history.check_not_fenced(writer, time.monotonic(), action, local.__contains__)
 
     def _on_saved(self, serial: str, records: Mapping[str, PairRecord]) -> None:
         before = self._records[serial]
@@ -387,9 +397,9 @@ class QuorumCluster:
 
     @contextmanager
     def _expect_no_restart(self, owner: Node) -> Iterator[None]:
-        before = len(self._history.acquisitions), owner.io_errors
+        before = self._history.service_starts, owner.io_errors
         yield
-        if (len(self._history.acquisitions), owner.io_errors) != before:
+        if (self._history.service_starts, owner.io_errors) != before:
             self._journal.violated(
                 Invariant.UNDISTURBED_OWNER,
                 f"the service on {owner.name} has restarted or had an I/O error at a healthy site",

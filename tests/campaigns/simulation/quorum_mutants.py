@@ -4,10 +4,14 @@ import target.replication.control.quorum_owner
 from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
 from storage_model.volume import MediumFailure
 from target.replication.control.arming import Arming
+from target.replication.control.quorum_owner import QuorumOwner
 from target.replication.data_path.p_vol import PrimaryVolume
 from target.replication.replica import quorum_state
 from target.replication.replica.replica import Replica
+from target.replication.replica.replica_group import ReplicaGroup
 from target.replication.witness.registers import WitnessRegisters
+from target.scsi.local_unit import LocalUnit
+from tests.campaigns.chaos.quorum.nodes import QUORUM_LUN
 from tests.campaigns.simulation.active_active_mutants import named_without_asking
 from tests.campaigns.simulation.invariants import Invariant
 from tests.campaigns.simulation.mutant import Method, Mutant, Search
@@ -39,7 +43,24 @@ def _overdue_after_half(original: Method) -> Method:
     return become_overdue
 
 
+def _only_the_disk_is_fenced(original: Method) -> Method:
+    def set_winner(self: LocalUnit, initiator_name: str) -> None:
+        original(self, initiator_name if self._lu.lun == QUORUM_LUN else "")
+
+    return set_winner
+
+
 QUORUM_MUTANTS = {
+    "data-not-fenced": Mutant(
+        (LocalUnit, "set_winner", _only_the_disk_is_fenced), caught_by=Search(Invariant.WINNER_ALONE)
+    ),
+    "paced-reserve-wins-back": Mutant(
+        (QuorumOwner, "_limit_to_winner", lambda original: lambda self, request, claimant: request),
+        caught_by=Search(Invariant.WINNER_ALONE),
+    ),
+    "win-awaits-no-writes": Mutant(
+        (ReplicaGroup, "_list_undrained", lambda original: lambda self: []), caught_by=Search(Invariant.WINNER_ALONE)
+    ),
     "paced-owner-overdue-too-early": Mutant(
         (Arming, "_become_overdue", _overdue_after_half), caught_by=Search(Invariant.UNDISTURBED_OWNER)
     ),

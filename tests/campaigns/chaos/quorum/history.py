@@ -4,13 +4,16 @@ GOOD does not distinguish a win from a renewal, so ownership is judged by *tenur
 RESERVE commands of one node, each within the defence time of the previous one. No challenge can succeed during it.
 
 - No other node's RESERVE or write to the quorum disk gets GOOD within a tenure.
-- A node's write to a data volume does not get GOOD once a later owner has fenced it.
+- After another node's win, no write or paced RESERVE of a node gets GOOD until it sends a plain RESERVE.
 - The history of each block is linearizable, so no acknowledged write is lost.
 """
 
 import itertools
+import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from math import inf
 from typing import NamedTuple
 
 from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
@@ -36,11 +39,12 @@ class ClusterHistory:
 
     def __init__(self, violated: Callable[[Invariant, str], None]) -> None:
         self.values = itertools.count(1)
-        """The source of block values and reservation keys that have never been used."""
+        """The source of block values that have never been used."""
         self.blocks: defaultdict[tuple[int, int], list[Operation]] = defaultdict(list)
         """The reads and writes by LUN and LBA."""
-        self.acquisitions: list[Success] = []
-        """The fencings of the data volumes, each of which starts the service on a node."""
+        self.service_starts = 0
+        self.claimed_at: dict[str, float] = {}
+        """The end of each node's latest plain RESERVE, whatever its result, or infinity while one is in flight."""
         self.quorum_commands: list[Success] = []
         self._violated = violated
         self._tenures: dict[str, _Tenure] = {}
@@ -71,13 +75,27 @@ class ClusterHistory:
         """Record that the node sends RELEASE, or that its RESERVE has failed, after which its shim withdraws."""
         self._tenures.pop(node, None)
 
-    def check_data_write(self, write: Success, acquisition: Success) -> None:
-        """Check that no node has fenced the writer between its ``acquisition`` and ``write``."""
-        for later in self.acquisitions:
-            if acquisition.ended < later.began and later.ended < write.began:
+    @contextmanager
+    def claiming(self, node: str) -> Iterator[None]:
+        """Record a plain RESERVE, which can make ``node`` the winner even if it fails."""
+        self.claimed_at[node] = inf
+        try:
+            yield
+        finally:
+            self.claimed_at[node] = time.monotonic()
+
+    def check_not_fenced(
+        self, node: str, moment: float, action: str, is_relevant: Callable[[str], bool] = lambda rival: True
+    ) -> None:
+        """Check that no relevant rival has won between the node's latest plain RESERVE and its ``action``."""
+        claimed_at = self.claimed_at.get(node, -inf)
+        for other in reversed(self.quorum_commands):
+            if other.ended < claimed_at:
+                break
+            if other.node != node and claimed_at < other.began and other.ended < moment and is_relevant(other.node):
                 self._violated(
-                    Invariant.FENCING,
-                    f"two writers: {write.node} wrote at {write.began:.3f}, but {later.node} had fenced it",
+                    Invariant.WINNER_ALONE,
+                    f"two writers: {node} {action} at {moment:.3f}, but {other.node} had won by {other.ended:.3f}",
                 )
 
     def check_blocks(self) -> None:

@@ -8,7 +8,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from math import inf
 from random import Random
@@ -28,20 +28,16 @@ from storage_model.pair.timeouts import HOST_COMMAND_TIMEOUT_SECONDS, HOST_PATH_
 from storage_model.protocol.paced_reserve import PACED_RESERVE_6
 from storage_model.protocol.pair_cdb import encode_report_status
 from storage_model.protocol.pair_status import PairStatus
-from storage_model.reservations.persistent import ReservationType
-from storage_model.standards.scsi_cdb import PrInAction, PrOutAction
-from storage_model.standards.scsi_persistent_reservation import BasicParameters
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from tests.campaigns.chaos.active_active.history import EMPTY, Kind, Operation
 from tests.campaigns.chaos.quorum.history import ClusterHistory, Success
 from tests.campaigns.simulation.clients import Client
 from tests.campaigns.simulation.disks import number_of, numbered
 from tests.campaigns.simulation.multipath import Verdict, judge
-from tests.support.cdbs import RELEASE_6, RESERVE_6, pr_in_cdb, pr_out_cdb, read_cdb, write_cdb
+from tests.support.cdbs import RELEASE_6, RESERVE_6, read_cdb, write_cdb
 
 QUORUM_LUN = 0
 _DATA_REGIONS = 3
-_KEY_LIST_BYTES = 256
 _STATUS_BYTES = 4096
 _POLL_SECONDS = 0.1
 
@@ -65,6 +61,8 @@ class ChaosCluster:
     arming_poll_seconds: float = _POLL_SECONDS
     is_enabled: asyncio.Event = field(default_factory=asyncio.Event)
     nodes: dict[str, "Node"] = field(default_factory=dict)
+    writers: dict[int, str] = field(default_factory=dict)
+    """The node that has sent each block value, until the simulator sees it on a disk."""
 
     async def wait_for_service(self) -> "Node":
         """Return a node as soon as it has renewed and written to all data volumes with commands sent from now on."""
@@ -101,7 +99,7 @@ class Node:
         self.is_idle = True
         self.start_delay = 0.0
         self.is_serving = False
-        """True from the fencing of the other nodes on. Clearing it makes the node release the disk."""
+        """True from the win on. Clearing it makes the node release the disk."""
         self.succeeded_at = dict.fromkeys((QUORUM_LUN, *cluster.data_luns), -inf)
         """By LUN, the start of the latest successful RESERVE or data write."""
         self.io_errors = 0
@@ -161,12 +159,14 @@ class Node:
     async def _reserve(self, cdb: bytes = RESERVE_6) -> bool:
         began = time.monotonic()
         try:
-            await self._send(self._near, QUORUM_LUN, cdb)
+            with nullcontext() if cdb == PACED_RESERVE_6 else self._history.claiming(self.name):
+                await self._send(self._near, QUORUM_LUN, cdb)
         except DiskError:
             self._history.end_tenure(self.name)
             self._cluster.counts["RESERVE failed"] += 1
             return False
 
+        self._history.check_not_fenced(self.name, began, "sent a paced RESERVE that got GOOD")
         self._history.on_reserved(Success(self.name, began, time.monotonic()))
         self._cluster.counts["RESERVE GOOD"] += 1
         self.succeeded_at[QUORUM_LUN] = began
@@ -229,47 +229,14 @@ class Node:
     # ------------------------------------------------------------------------------------------------- the data volumes
 
     async def _serve(self) -> None:
-        began = time.monotonic()
-        try:
-            paths = {lun: await self._acquire(lun) for lun in self._cluster.data_luns}
-        except DiskError:
-            return
-
-        acquisition = Success(self.name, began, time.monotonic())
-        self._history.acquisitions.append(acquisition)
+        self._history.service_starts += 1
         self._cluster.note(self.name, "starts the service")
         self._cluster.counts["service starts"] += 1
         self.is_serving = True
-        workers = [self._work(lun, paths[lun], acquisition) for lun in paths]
-        await asyncio.gather(self._defend(), self._write_quorum_disk(), *workers)
+        await asyncio.gather(self._defend(), self._write_quorum_disk(), *map(self._work, self._cluster.data_luns))
 
-    async def _acquire(self, lun: int) -> list[Client]:
-        """Fence the other nodes from a volume, and return the paths that are registered. Raises DiskError."""
-        key = next(self._history.values)
-        paths = [self._near]
-        await self._reserve_out(self._near, lun, PrOutAction.REGISTER_AND_IGNORE_EXISTING_KEY, 0, key)
-        with suppress(DiskError, TimeoutError):
-            async with asyncio.timeout(1.0):  # the node does not renew meanwhile
-                await self._reserve_out(self._far, lun, PrOutAction.REGISTER_AND_IGNORE_EXISTING_KEY, 0, key)
-            paths.append(self._far)
-
-        cdb = pr_in_cdb(PrInAction.READ_KEYS, _KEY_LIST_BYTES)
-        listed = await self._send(self._near, lun, cdb, length=_KEY_LIST_BYTES)
-        keys = {int.from_bytes(listed[at : at + 8]) for at in range(8, len(listed), 8)}
-        for other in sorted(keys - {key}):
-            if not await self._reserve():  # so that a later winner is never preempted
-                raise DiskReserved
-            await self._reserve_out(self._near, lun, PrOutAction.PREEMPT_AND_ABORT, key, other)
-
-        await self._reserve_out(self._near, lun, PrOutAction.RESERVE, key, 0)
-        return paths
-
-    async def _reserve_out(self, path: Client, lun: int, action: PrOutAction, key: int, action_key: int) -> None:
-        data = BasicParameters(key, action_key, aptpl=True).encode()
-        cdb = pr_out_cdb(action, ReservationType.WRITE_EXCLUSIVE_ALL_REGISTRANTS, len(data))
-        await self._send(path, lun, cdb, data)
-
-    async def _work(self, lun: int, paths: list[Client], acquisition: Success) -> None:
+    async def _work(self, lun: int) -> None:
+        paths = [self._near, self._far]
         while self.is_serving:
             try:
                 write = await self._update(paths[0], lun, self._random.randrange(_DATA_REGIONS))
@@ -279,7 +246,7 @@ class Node:
             except DiskError:
                 paths.reverse()
             else:
-                self._history.check_data_write(write, acquisition)
+                self._history.check_not_fenced(self.name, write.began, "sent a write that got GOOD")
                 self.succeeded_at[lun] = write.began
             await self._pause()
 

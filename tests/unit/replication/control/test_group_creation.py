@@ -191,7 +191,8 @@ async def test_crash_at_any_point_changes_all_pairs_or_none(
     site = {"a": group.a, "b": group.b}[crashed]
     outcome = await group.crash_during(site, verb, turns)
     for each in (group.a, group.b):
-        assert len({member.disk.record.committed for member in each.members.values()}) == 1, "I9"
+        epochs = {replace(member.disk.record.committed, winner=None) for member in each.members.values()}
+        assert len(epochs) == 1, "I9"
         each.times_out.clear()
     await site.start()
     await group.connect()

@@ -1,0 +1,66 @@
+"""The fence of a logical unit whose consistency group has an active/passive quorum disk. [C]
+
+Only the host that has last won that disk may change the LU. ``ReplicaGroup.update_fence`` names it.
+"""
+
+import logging
+from asyncio import Event
+from typing import Protocol
+
+from storage_model.event_marks import STEP
+from storage_model.nexus import ITNexus
+
+log = logging.getLogger("pairvol.scsi")
+
+MAX_LOGGED_HOSTS = 256
+"""The maximum number of hosts that are logged per LU and winner, so that refused writes cannot flood the log."""
+
+
+class FenceScope(Protocol):
+    """The part of ``target.scsi.fault_hooks.FaultHooks`` that limits the fence."""
+
+    contenders: set[str] | None
+
+
+class WriteFence:
+    """The host that may change one LU, through any of its sessions."""
+
+    def __init__(self) -> None:
+        self.winner = ""
+        """The initiator name of that host, or "" if all hosts may."""
+        self.scope: FenceScope | None = None
+        self.drained = Event()
+        """Set once the writes that other hosts had in flight at the last win have ended."""
+        self.drained.set()
+        self._logged: set[str] = set()
+
+    def set_winner(self, winner: str) -> None:
+        self.winner = winner
+        self._logged.clear()
+
+    def add_contender(self, nexus: ITNexus) -> None:
+        """Note that the host of ``nexus`` competes for the quorum disk."""
+        if self.scope is not None and self.scope.contenders is not None:
+            self.scope.contenders.add(nexus.initiator_name)
+
+    def excludes(self, nexus: ITNexus) -> bool:
+        """Return True if the host of ``nexus`` must not change the LU."""
+        contenders = None if self.scope is None else self.scope.contenders
+        name = nexus.initiator_name
+        return self.winner not in ("", name) and (contenders is None or name in contenders)
+
+    def log_refusal(self, lun: int, nexus: ITNexus, command: str, *, is_event: bool) -> None:
+        """Log the first refused command of each host since the last win, and perhaps list it in ``pairvol events``."""
+        name = nexus.initiator_name
+        if name in self._logged or len(self._logged) >= MAX_LOGGED_HOSTS:
+            return
+        self._logged.add(name)
+        log.warning(
+            "LUN %d: RESERVATION CONFLICT for %s from %s: the host is fenced, because %s has last won the group's"
+            " quorum disk; it can write after its own win, or after pairvol pair unfence",
+            lun,
+            command,
+            name,
+            self.winner,
+            extra=None if is_event else STEP,
+        )

@@ -1,0 +1,223 @@
+"""Only the latest winner of an active/passive quorum disk changes the volumes of its group."""
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+
+from pairvol.testing import ArrayPair, Device, ScsiStatus
+from storage_model.protocol.paced_reserve import PACED_RESERVE_6
+from target.testing.site import Site
+from tests.support.cdbs import RESERVE_6, write_cdb
+from tests.support.config_sections import PairSpec
+from tests.support.quorum_cluster import DATA, QUORUM, cluster
+from tests.support.quorum_sites import send
+
+pytestmark = pytest.mark.slow
+
+GOOD = ScsiStatus.GOOD
+CONFLICT = ScsiStatus.RESERVATION_CONFLICT
+BLOCK = b"x" * 512
+CHANGES = {
+    "WRITE(6)": ("0a 000000 01 00", BLOCK),
+    "WRITE(10) of no blocks": ("2a 00 00000000 00 0000 00", b""),
+    "WRITE(16)": ("8a 00 0000000000000000 00000001 00 00", BLOCK),
+    "WRITE AND VERIFY": ("2e 00 00000000 00 0001 00", BLOCK),
+    "WRITE SAME": ("41 00 00000000 00 0008 00", BLOCK),
+    "COMPARE AND WRITE": ("89 00 0000000000000000 000000 01 00 00", bytes(512) + BLOCK),
+    "ORWRITE": ("8b 00 0000000000000000 00000001 00 00", BLOCK),
+    "WRITE ATOMIC": ("9c 00 0000000000000000 0000 0001 00 00", BLOCK),
+    "UNMAP": ("42 00 00000000 00 0018 00", bytes.fromhex("0016 0010 00000000 0000000000000000 00000008 00000000")),
+    "EXTENDED COPY": ("83 00 0000000000000000 00000000 00 00", b""),
+    "FORMAT UNIT": ("04 00 000000 00", b""),
+    "SANITIZE": ("48 02 0000000000 0000 00", b""),
+    "STOP": ("1b 00 0000 00 00", b""),
+    "MODE SELECT": ("15 10 0000 10 00", bytes(4) + bytes.fromhex("0a0a 0000 08") + bytes(7)),
+}
+
+
+@pytest.fixture
+def pair(tmp_path: Path) -> Iterator[ArrayPair]:
+    with closing(ArrayPair(tmp_path, witness=True)) as sites:
+        yield sites
+
+
+class Node:
+    """A host that reaches the quorum disk through the shim of its site, and the data at both arrays."""
+
+    def __init__(self, pair: ArrayPair, site: Site, name: str, cleanup: ExitStack) -> None:
+        self.name = f"iqn.2026-11.org.example:{name}"
+        self._pair = pair
+        self._site = site
+        self._cleanup = cleanup
+        self.log_in()
+
+    def log_in(self) -> None:
+        self.quorum = self._cleanup.enter_context(Device(self._site.shim_urls[0], self.name, retry_unit_attention=True))
+
+    def path(self, site: Site, lun: int = DATA) -> Device:
+        return site.device(lun, self.name, retry_unit_attention=True)
+
+    def write(self, site: Site, lun: int = DATA) -> ScsiStatus:
+        return write(self.path(site, lun))
+
+    def win(self) -> None:
+        self._pair.wait_until(lambda: self.quorum.send(RESERVE_6).is_good, what=f"the win of {self.name}")
+
+
+@pytest.fixture
+def node(pair: ArrayPair) -> Iterator[Callable[[Site, str], Node]]:
+    with ExitStack() as cleanup:
+        yield lambda site, name: Node(pair, site, name, cleanup)
+
+
+def write(device: Device) -> ScsiStatus:
+    return device.send(write_cdb(0, 1), write=BLOCK).status
+
+
+def hand_over(old: Node, new: Node) -> None:
+    old.win()
+    old.quorum.release()
+    new.win()
+
+
+@pytest.mark.parametrize("site_name", ["a", "b"])
+def test_former_owner_changes_nothing_through_either_array(pair, node, site_name, caplog) -> None:
+    site = getattr(pair, site_name)
+    old, new = node(pair.a, "old"), node(site, "new")
+    assert write(pair.a.host(DATA)) is GOOD, "every host can write before the first win"
+    hand_over(old, new)
+    winner = new.path(site)
+    winner.write(0, b"w" * 512)
+
+    with caplog.at_level(logging.WARNING, "pairvol.scsi"):
+        for loser in (old.path(pair.a), old.path(pair.b), pair.a.host(DATA)):
+            statuses = {
+                name: loser.send(bytes.fromhex(cdb), write=data).status for name, (cdb, data) in CHANGES.items()
+            }
+            assert statuses == dict.fromkeys(CHANGES, CONFLICT)
+            assert loser.read(0) == b"w" * 512
+
+    lines = [each.getMessage() for each in caplog.records if f"from {old.name}" in each.getMessage()]
+    assert len(lines) == 2, "one line at each array"
+    assert f"the host is fenced, because {new.name} has last won" in lines[0]
+    assert write(site.device(DATA, retry_unit_attention=True)) is GOOD, "a fixture does not fence a plain device"
+
+
+def test_copy_to_the_group_from_another_volume_is_refused(pair, node) -> None:
+    old, new = node(pair.a, "old"), node(pair.a, "new")
+    hand_over(old, new)
+    pair.a.pairvol("volume", "add", "other", "1M", "--local")
+    other, data = old.path(pair.a, 2), old.path(pair.a)
+    other.write(0, BLOCK)
+
+    parameters = copy_parameters(other, data)
+    result = other.send(bytes.fromhex(f"83 00 0000000000000000 {len(parameters):08x} 00 00"), write=parameters)
+    assert (result.sense, data.read(0)) == ("A/0D/01", bytes(512))
+
+
+def copy_parameters(*devices: Device) -> bytes:
+    """Return the parameter list that copies block 0 of the first device to the second."""
+    targets = b""
+    for device in devices:
+        naa = next(each.value for each in device.vpd_device_identification() if each.designator_type == 3)
+        targets += bytes.fromhex(f"e4 000000 01 03 00 {len(naa):02x}") + naa.ljust(20, b"\0") + (512).to_bytes(4)
+    segment = bytes.fromhex("02 00 0018 0000 0001 0000 0001") + bytes(16)
+    return bytes.fromhex(f"00 18 {len(targets):04x} 00000000 {len(segment):08x} 00000000") + targets + segment
+
+
+def test_fence_stays_through_a_release_a_failover_and_restarts(pair, node) -> None:
+    old, new = node(pair.b, "old"), node(pair.a, "new")
+    hand_over(old, new)
+    new.quorum.release()
+    pair.wait_until_protected()
+    assert [old.write(pair.a, lun) for lun in (QUORUM, DATA)] == [CONFLICT] * 2
+
+    def check(site: Site) -> None:
+        pair.wait_until(lambda: new.write(site) is GOOD, what="the winner's write")
+        assert old.write(site) is CONFLICT
+
+    new.win()
+    pair.a.kill()
+    check(pair.wait_for_failover())
+    pair.b.restart()
+    check(pair.b)
+    pair.a.restart()
+    pair.wait_until_protected()
+    assert old.write(pair.a) is CONFLICT
+
+    old.log_in()
+    old.win()
+    assert (old.write(pair.b), new.write(pair.b)) == (GOOD, CONFLICT)
+
+
+def test_returning_array_learns_of_a_winner_that_has_released_the_disk(pair, node) -> None:
+    old, new = node(pair.a, "old"), node(pair.b, "new")
+    old.win()
+    pair.wait_until_protected()
+    pair.a.kill()
+    new.win()
+    new.quorum.release()
+
+    pair.a.restart()
+    pair.wait_until_protected()
+    pair.b.kill()
+    pair.wait_until(lambda: new.write(pair.a) is GOOD)
+    assert old.write(pair.a) is CONFLICT
+
+
+def test_volume_that_is_added_later_is_fenced(pair, node) -> None:
+    old, new = node(pair.a, "old"), node(pair.a, "new")
+    hand_over(old, new)
+    pair.a.pairvol("volume", "add", "later", "1M", "--group", "cluster")
+    pair.a.pairvol("volume", "add", "outside", "1M", "--active-passive")
+
+    assert [host.write(pair.a, 2) for host in (old, new)] == [CONFLICT, GOOD]
+    assert old.write(pair.a, 3) is GOOD
+
+
+def test_win_waits_for_the_write_that_the_former_owner_has_in_flight(pair, node) -> None:
+    old, new = node(pair.a, "old"), node(pair.a, "new")
+    old.win()
+    old.quorum.release()
+    pair.wait_until_armed()
+    stalled = old.path(pair.a)
+
+    gate = pair.a.pairs[DATA].replica.host_gate
+    pair.a.thread.call(gate.close_nowait)
+    late = stalled.submit(write_cdb(0, 1), write=BLOCK)
+    pair.wait_until(lambda: pair.a.thread.call(lambda: len(pair.a.array.units[DATA].tasks)))
+    reserve = new.quorum.submit(RESERVE_6)
+    pair.wait_until(lambda: pair.owner == new.name)
+    with pytest.raises(TimeoutError):
+        reserve.result(0.3)
+
+    pair.a.thread.call(gate.open)
+    assert reserve.result().is_good
+    assert not pair.a.thread.call(lambda: len(pair.a.array.units[DATA].tasks))
+    assert late.result().status in (ScsiStatus.TASK_ABORTED, CONFLICT)
+
+
+def test_paced_renewal_does_not_win_the_disk_back_from_another_host(pair, node) -> None:
+    old, new = node(pair.a, "old"), node(pair.b, "new")
+    old.win()
+    old.quorum.release()
+    pair.wait_until_armed()
+    assert old.quorum.send(PACED_RESERVE_6).is_good, "no other host has won"
+
+    hand_over(old, new)
+    new.quorum.release()
+    pair.wait_until_armed()
+    assert old.quorum.send(PACED_RESERVE_6).status is CONFLICT
+    assert old.write(pair.b) is CONFLICT
+    assert old.quorum.send(RESERVE_6).is_good
+
+
+async def test_hand_written_group_is_fenced_but_a_pair_outside_it_is_not(tmp_path: Path) -> None:
+    async with cluster(tmp_path, PairSpec("data0", group="g"), PairSpec("data1"), group="g") as sites:
+        assert (await sites.host_b.execute(QUORUM, RESERVE_6)).status == GOOD
+        statuses = [await send(sites.host_a, write_cdb(0, 1), BLOCK, lun) for lun in (DATA, DATA + 1)]
+        assert statuses == [CONFLICT, GOOD]
+        assert await send(sites.host_b, write_cdb(0, 1), BLOCK, DATA) == GOOD
