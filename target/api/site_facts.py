@@ -133,13 +133,6 @@ class HostWrites(Message, frozen=True):
     state: WriteState
 
 
-class UnfencedHost(Message, frozen=True):
-    """An initiator that can write the primary of ``pair``, although it is fenced from another volume of that group."""
-
-    name: str
-    pair: str
-
-
 class UnfinishedPoint(Message, frozen=True):
     """The ``problem`` that keeps the store of a new volume from getting all data of its recovery ``point``."""
 
@@ -217,8 +210,6 @@ class VolumeFacts(Message, frozen=True, omit_defaults=True):
     """True if the array serves a file that has no name left, so that its data is lost when the array stops."""
     writes: tuple[HostWrites, ...] = ()
     """The hosts that cannot write here. Others appear only if they have a key, or if the peer rejects their writes."""
-    unfenced_hosts: tuple[UnfencedHost, ...] = ()
-    """For an active/passive quorum disk, the gaps in the fencing of its group that have outlasted a takeover."""
     read_failure: ReadFailure | None = None
     store_problem: str = ""
     """The reason why the store has not been reopened since its handle died, or "" if that handle works."""

@@ -47,7 +47,6 @@ from target.api.site_facts import (
     Service,
     SiteFacts,
     SnapshotFacts,
-    UnfencedHost,
     UnfinishedPoint,
     VolumeFacts,
     VolumeVerb,
@@ -64,7 +63,6 @@ from target.array.snapshot_exports import SnapshotExports
 from target.configuration.volumes import Pending, VolumeConfig
 from target.health.evaluate import PeriodicEvaluation, evaluate_health
 from target.health.events import HealthEvents
-from target.health.fencing import list_unfenced_luns
 from target.health.findings.sites import LOW_SPACE_RATIO
 from target.health.pace import HealthPace, compute_slowdown
 from target.health.read_watch import ReadWatch
@@ -101,8 +99,6 @@ SAMPLE_SECONDS = 1.0
 SPACE_CHECK_SECONDS = 5.0
 SECOND_LOGIN_SECONDS = 30.0
 """How long a host may use a volume with automatic failover at only one site before that is reported."""
-FENCING_SECONDS = 10.0
-"""How long an owner may take from fencing one volume of its group to fencing all. The agent checks every 2 s."""
 ACCESS_CHANGE_SECONDS = 5.0
 """How long after a change of the access rules they are not compared with the peer's."""
 REKEY_SECONDS = 10.0
@@ -601,7 +597,6 @@ class HealthMonitor:
             has_lost_tiebreak=tiebreak is not None and tiebreak.has_lost,
             has_lost_power=replica.record.restart is Restart.LOST_POWER,
             quorum_hosts=quorum_hosts,
-            unfenced_hosts=tuple(self._observe_fencing(control, quorum_hosts, now)) if quorum_hosts else (),
             has_registrations=replica.identity.is_won_by_claim and bool(unit.reservation.persistent.registrations),
             should_arm=committed.should_arm,
             can_arbitrate_alone=quorum_state.can_arbitrate_alone(replica),
@@ -613,28 +608,6 @@ class HealthMonitor:
         units = self._volumes.units
         users = {lun: self._attachments.list_confirmed_hosts(units[lun]) for lun in luns if lun in units}
         return list_quorum_hosts(self._portal, disk.lun, users)
-
-    def _observe_fencing(self, disk: PairControl, hosts: Sequence[QuorumHost], now: float) -> Iterator[UnfencedHost]:
-        """Yield the ``hosts`` of a quorum ``disk`` that stay fenced from only a part of its group."""
-        pairs = {}  # by LUN, as is `reservations`
-        reservations = {}
-        for replica in disk.group.replicas.values():
-            volume = self._volumes.get(replica.identity.volume_name)
-            unit = None if volume is None else self._volumes.units.get(volume.config.lun)
-            # A SCSI-2 reservation also fences a volume, and only the primary's array knows of it.
-            if unit is not None and _is_writable_data(replica) and unit.reservation.scsi2_holder is None:
-                pairs[unit.lun] = replica.identity.name
-                reservations[unit.lun] = unit.reservation.persistent
-
-        # Each new owner gets the full time, because it fences one volume after another.
-        owner = quorum_state.get_owner(disk.replica)
-        owner_name = "" if owner is None else owner.nexus.initiator_name
-        for host in hosts:
-            for lun in list_unfenced_luns(host.name, reservations):
-                since = self._history.since(("unfenced", pairs[lun], host.name), owner_name, now)
-                has_access = host.luns is None or lun in host.luns
-                if has_access and now - since >= FENCING_SECONDS:
-                    yield UnfencedHost(host.name, pairs[lun])
 
     def _find_unfinished_command(self, config: VolumeConfig) -> VolumeVerb | None:
         """Return the command that hides the volume. A restore and a failed change have findings of their own."""
@@ -793,13 +766,6 @@ def _has_lost_writes(volume: ServedVolume) -> bool:
 
 def _is_blocked(volume: ServedVolume) -> bool:
     return volume.is_stalled or (volume.control is not None and volume.control.replica.watched_disk.is_slow)
-
-
-def _is_writable_data(replica: Replica) -> bool:
-    """Return True for a primary that accepts writes, unless it is a quorum disk."""
-    if replica.identity.is_won_by_claim or replica.role is not PairRole.P_VOL:
-        return False
-    return _get_service(replica) is Service.READ_WRITE
 
 
 def _get_service(replica: Replica) -> Service:

@@ -22,7 +22,7 @@ from storage_model.shell import format_command
 from target.api.advice import Fix, advise
 from target.api.commands.hosts import format_setup_line
 from target.api.health_report import ClusterHealth, Finding, Kind, Level, NodeHealth
-from target.api.site_facts import DiskState, QuorumHost, Service, UnfencedHost, WriteState
+from target.api.site_facts import DiskState, QuorumHost, Service, WriteState
 from target.health.findings.service import suggest_takeover
 from target.health.findings.volume_view import VolumeView
 from target.management.pair_control.group_advice import advise_for_pair
@@ -359,38 +359,11 @@ def _check_member(view: VolumeView, status: PairStatus, disk: PairStatus) -> Ite
         yield _Obstacle(f"the primary of {name} is not at {site}", fixes=(fix,), kind=Kind.GROUP_DIVIDED, site=site)
 
 
-# Fencing
-
-
-def _check_fencing(cluster: _Cluster) -> Iterator[Finding]:
-    """Yield a finding for each volume that a standby can write, although it is fenced from another one of the group."""
-    owner = next((node.host.name for node in cluster.nodes if node.is_owner), None)
-    if owner is None:
-        return  # the keys of a stopped cluster remain, but only its next owner can fence a new volume
-
-    reports = filter(None, (cluster.disk.volume, cluster.disk.remote))
-    unfenced = {each for report in reports for each in report.unfenced_hosts}
-    standbys = [node.host.name for node in cluster.nodes if not node.is_owner]
-    for view, status in cluster.volumes:
-        if writers := [name for name in standbys if UnfencedHost(name, status.pair_name) in unfenced]:
-            yield _report_unfenced(view, owner, writers)
-
-
-def _report_unfenced(view: VolumeView, owner: str, writers: Sequence[str]) -> Finding:
-    names = list_names([shorten_name(name) for name in writers])
-    node = shorten_name(owner)
-    text = f"not fenced: {names} can write while {node} owns the quorum disk"
-    detail = "the agent fences a volume once it is attached and unused on the owner"
-    attach = Fix(f"To attach it on {node}, with its address as HOST", format_setup_line(owner))
-    read_log = Fix(f"If it stays unfenced, run on {node}", "journalctl -t pairvol-quorum")
-    return view.report(Kind.NOT_FENCED, text, detail, attach, read_log)
-
-
 # Its presentation
 
 
 def _assess(cluster: _Cluster) -> tuple[ClusterHealth, list[Finding]]:
-    """Return the table of the cluster's nodes, and one finding for each obstacle and each unfenced volume."""
+    """Return the table of the cluster's nodes, and one finding for each obstacle."""
     defects = list(_list_defects(cluster))
     blocked: dict[_Obstacle, list[_Node]] = {each: [] for each in defects}
 
@@ -406,7 +379,7 @@ def _assess(cluster: _Cluster) -> tuple[ClusterHealth, list[Finding]]:
     status = cluster.status
     summary = ClusterHealth(status.group_name, status.volume_name, _describe_failover(cluster, rows), tuple(rows))
     findings = [_report(cluster, obstacle, nodes) for obstacle, nodes in blocked.items()]
-    return summary, [*findings, *_check_fencing(cluster)]
+    return summary, findings
 
 
 def _report(cluster: _Cluster, obstacle: _Obstacle, nodes: Sequence[_Node]) -> Finding:

@@ -11,7 +11,6 @@ import pytest
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.pair.states import PairRole
-from storage_model.reservations.persistent import ReservationType
 from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from tests.support.cdbs import RELEASE_6, RESERVE_6, TEST_UNIT_READY, pr_out_cdb, read_cdb, write_cdb
@@ -28,7 +27,6 @@ GROUP = "--group cluster"
 OTHER_SITE = {"berlin": "paris", "paris": "berlin"}
 NODE2_AT_RISK = "AT RISK: quorum: node2 cannot take over"
 _REGISTER_AND_IGNORE = pr_out_cdb(PrOutAction.REGISTER_AND_IGNORE_EXISTING_KEY)
-_RESERVE_FOR_ALL_REGISTRANTS = pr_out_cdb(PrOutAction.RESERVE, ReservationType.WRITE_EXCLUSIVE_ALL_REGISTRANTS)
 _CLEAR = pr_out_cdb(PrOutAction.CLEAR)
 
 
@@ -76,13 +74,6 @@ async def check_wins(session: IscsiSession) -> None:
 async def check_loses(session: IscsiSession) -> None:
     assert await send(session, RESERVE_6) == ScsiStatus.RESERVATION_CONFLICT
     assert await write(session) == ScsiStatus.RESERVATION_CONFLICT
-
-
-async def fence(session: IscsiSession, lun: int) -> None:
-    """Reserve a volume as the agent does: Write Exclusive, All Registrants."""
-    key = (1).to_bytes(8)
-    assert await send(session, _REGISTER_AND_IGNORE, bytes(8) + key + bytes(8), lun) == ScsiStatus.GOOD
-    assert await send(session, _RESERVE_FOR_ALL_REGISTRANTS, key + bytes(16), lun) == ScsiStatus.GOOD
 
 
 async def scan(session: IscsiSession, lun: int = DATA_LUN) -> IscsiSession:
@@ -350,39 +341,6 @@ async def test_host_that_can_win_but_lacks_a_volume_of_the_group_is_reported(clu
     for site in OTHER_SITE:
         await until_health(cluster, site, f"^{NODE2_AT_RISK}: it has no access to logs")
     assert "logs" in await follow_setup(cluster, "berlin", "node2")
-    for site in OTHER_SITE:
-        await until_health(cluster, site, "^HEALTHY")
-
-
-@pytest.mark.slow
-async def test_volume_that_the_owner_leaves_unfenced_is_reported_after_a_delay(cluster: QuorumSites) -> None:
-    await cluster.run(f"volume add logs 1M --active-passive {GROUP}")
-    await cluster.run(f"host add iqn.2026-11.org.example:reader --near paris {GROUP} --read-only")
-    standby = await (await cluster.add_host("node2", "paris", GROUP)).log_in()
-    host = await cluster.add_host("node1", "berlin", GROUP)
-    owner = await host.log_in()
-    await check_wins(owner)
-    other_path = await host.log_in(cluster.sites.paris)
-    for lun in (DATA_LUN, LOGS_LUN):
-        await scan(standby, lun)
-        await scan(owner, lun)
-        await execute_with_ua_retry(other_path, lun, read_cdb(0, 1), b"", BLOCK, TIMEOUT_SECONDS)
-    await until_health(cluster, "berlin", "^HEALTHY")
-
-    await fence(owner, DATA_LUN)
-    assert "HEALTHY" in await cluster.run("health")
-    (shown,) = (each.text for each in page("target/docs/health.md").blocks if "not fenced" in each.text)
-    for site in OTHER_SITE:
-        await until_health(cluster, site, f"(?s)^{shown}.*host set {host.iqn} --script.*journalctl -t pairvol-quorum")
-
-    # A stopped cluster keeps its keys, and its next start gets the full delay.
-    assert await send(owner, RELEASE_6) == ScsiStatus.GOOD
-    await until_health(cluster, "berlin", "^HEALTHY.*\n.*armed, no owner")
-    await check_wins(owner)
-    assert "not fenced" not in (await cluster.sites.cli("berlin", "health")).output
-    await until_health(cluster, "berlin", "not fenced")
-
-    await fence(owner, LOGS_LUN)
     for site in OTHER_SITE:
         await until_health(cluster, site, "^HEALTHY")
 

@@ -10,7 +10,7 @@ from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 from target.api.health_report import Health, Kind, Level
-from target.api.site_facts import LinkFacts, QuorumHost, Service, SiteFacts, UnfencedHost, VolumeFacts
+from target.api.site_facts import LinkFacts, QuorumHost, Service, SiteFacts, VolumeFacts
 from target.health.cli.view import present_status
 from target.health.evaluate import evaluate_health
 from tests.support.health import P_VOL
@@ -25,9 +25,7 @@ def describe_host(name: str, *, is_near: bool) -> QuorumHost:
     return QuorumHost(name, is_near, needs_shim=True, is_shim_connected=is_near, is_logged_in=True, is_relayed=is_near)
 
 
-def evaluate(
-    disk: PairStatus, data: PairStatus, now: float = 0.0, unfenced: tuple[UnfencedHost, ...] = (), **of_hosts: Any
-) -> Health:
+def evaluate(disk: PairStatus, data: PairStatus, now: float = 0.0, **of_hosts: Any) -> Health:
     """Return the health at berlin, with all nodes running. ``of_hosts`` replaces fields of each QuorumHost."""
 
     def list_volumes(site: str) -> tuple[VolumeFacts, ...]:
@@ -36,7 +34,6 @@ def evaluate(
         for lun, status in enumerate((disk, data)):
             service = Service[status.host_service.name] if site == "berlin" else Service.READ_WRITE
             volumes.append(VolumeFacts(status.volume_name, lun, 1, status.pair_name, service, quorum_hosts=hosts))
-        volumes[0] = replace(volumes[0], unfenced_hosts=unfenced)
         return tuple(volumes)
 
     link = LinkFacts("paris", disk.peer_serial, StatusFlag.LINK_UP in disk.flags)
@@ -95,16 +92,6 @@ def test_second_quorum_disk_from_an_earlier_release_is_reported() -> None:
     (finding,) = evaluate(DISK, replace(DATA, flags=DISK.flags)).findings
     assert finding.text == "node2, node3 cannot take over: data is a second quorum disk"
     assert finding.fixes[0].command == "pairvol volume set data --group NEW_GROUP"
-
-
-def test_unfenced_volume_is_reported_only_for_the_standbys_of_a_running_cluster() -> None:
-    unfenced = tuple(UnfencedHost(name, "data") for name in (*HOMES, "iqn.a:backup"))
-    (finding,) = evaluate(DISK, DATA, unfenced=unfenced).findings
-    assert finding.volumes == ("data",)
-    assert finding.text == "not fenced: node2, node3 can write while node1 owns the quorum disk"
-
-    stopped = replace(DISK, owner=None, owner_serial="")
-    assert evaluate(stopped, DATA, unfenced=unfenced) == evaluate(stopped, DATA)
 
 
 def test_rival_at_a_primary_that_had_no_arbiter_needs_a_takeover_that_names_it() -> None:
