@@ -12,7 +12,6 @@ import pytest
 from storage_model.errors import ErrorCode, UserError
 from storage_model.process.locations import SECRETS_DIRECTORY, SITE_RECORD_FILE
 from target.catalog.settings import VolumeSettings
-from target.cli.paths.acl import ACL_XATTR, READ, SEARCH, WRITE, get_user_permissions, set_user_permissions
 from target.cli.paths.grants import (
     Holder,
     Installation,
@@ -26,6 +25,7 @@ from target.cli.paths.grants import (
 from target.cli.paths.needs import Need, list_ceph_needs
 from target.cli.paths.permissions import PathUse, ServiceAccount
 from target.configuration.site_record import SiteRecord, Store, VolumeRecord
+from target.volumes.acl import ACL_XATTR, READ, SEARCH, WRITE, get_user_permissions, set_user_permissions
 from target.volumes.companion_files import is_placeholder
 
 ACCOUNT = ServiceAccount("array", 54321, 54321)
