@@ -1,4 +1,4 @@
-"""One user's entry in a POSIX access ACL, in the format of Linux's extended attribute (acl(5), posix_acl_xattr.h)."""
+"""The entries of a POSIX access ACL, in the format of Linux's extended attribute (acl(5), posix_acl_xattr.h)."""
 
 from enum import IntEnum
 from struct import Struct
@@ -38,7 +38,24 @@ def set_user_permissions(acl: bytes, mode: int, uid: int, permissions: int) -> b
     entries.pop((_Tag.USER, uid), None)
     if permissions:
         entries[_Tag.USER, uid] = permissions
+    return _encode(entries)
 
+
+def get_group_permissions(acl: bytes, mode: int) -> int:
+    """Return the effective permissions of the owning group. With an ACL, the mode has the mask in their place."""
+    return _decode(acl, mode)[_Tag.OWNING_GROUP, _NO_ID]
+
+
+def remove_unnamed_users(acl: bytes, mode: int, *, keeps_group: bool) -> bytes:
+    """Return the ACL in which only the owner, the named entries and possibly the owning group have permissions."""
+    entries = _decode(acl, mode)
+    entries[_Tag.OTHER, _NO_ID] = 0
+    if not keeps_group:
+        entries[_Tag.OWNING_GROUP, _NO_ID] = 0
+    return _encode(entries)
+
+
+def _encode(entries: _Entries) -> bytes:
     # Named entries require a mask. A wider one grants nothing new, because _decode has applied the old one to each.
     if any(tag in (_Tag.USER, _Tag.GROUP) for tag, _ in entries):
         mask = 0

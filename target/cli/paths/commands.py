@@ -2,14 +2,16 @@
 
 import asyncio
 import os
+import stat
 import sys
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.process.locations import SYSTEM_STATE_DIR, SYSTEM_USER
+from storage_model.shell import format_command
 from target.api.command import DRY_RUN
 from target.api.commands.configuration import POOL_PREFIX, RELOAD, STORE_SET
 from target.api.commands.stores import VOLUME_MOVE, is_url
@@ -22,6 +24,8 @@ from target.cli.paths.needs import Need, list_ceph_needs
 from target.cli.paths.permissions import PathUse, ServiceAccount
 from target.command_line.command import print_error
 from target.volumes.block_device import find_stable_path, is_block_device
+from target.volumes.private_files import read_shared_bits
+from target.volumes.store_access import access_store
 
 
 def find_installation(state_dir: Path, *, is_new: bool = False) -> Installation | None:
@@ -72,6 +76,10 @@ async def grant_paths(state_dir: Path, command: str, request: JsonObject) -> Asy
     """Grant the paths of the command that the block sends, if root sends it to the service. Raises UserError."""
     installation = find_installation(state_dir)
     is_dry_run = DRY_RUN in request
+    file = request.get("file") or ""
+    is_new_store = command in _NEEDS and not (is_dry_run or request.get("write_protected"))
+    shared_bits = await _read_shared_bits(file) if is_new_store else 0
+
     if installation is not None and command == RELOAD.name:
         async with granted_for_reload(installation, print_problem, is_dry_run=is_dry_run):
             yield
@@ -82,8 +90,24 @@ async def grant_paths(state_dir: Path, command: str, request: JsonObject) -> Asy
     else:
         yield
 
-    if command in _NEEDS and not (is_dry_run or request.get("write_protected")):
-        warn_of_activation([request.get("file") or ""], is_service=installation is not None)
+    if shared_bits:
+        _report_privacy(file, shared_bits, await _read_shared_bits(file))
+    if is_new_store:
+        warn_of_activation([file], is_service=installation is not None)
+
+
+async def _read_shared_bits(file: str) -> int:
+    with suppress(UserError):  # the array reports a hung mount
+        return await access_store(Path(file), partial(read_shared_bits, file)) if file else 0
+    return 0
+
+
+def _report_privacy(file: str, old_bits: int, new_bits: int) -> None:
+    if new_bits & stat.S_IRWXO:
+        fix = format_command("run chmod o= {}, or change the options of its mount", file)
+        print_problem(UserError(f"{file} is still open to every user of this machine", fix=fix))
+    elif new_bits != old_bits:
+        print_error(f"note: {file} is now private, because other users of this machine had access to the volume's data")
 
 
 @contextmanager

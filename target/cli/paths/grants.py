@@ -41,6 +41,7 @@ from target.cli.paths.permissions import (
     PathUse,
     ServiceAccount,
     make_change,
+    make_volume_private,
     undo_change,
 )
 from target.volumes.path_errors import explain_open_error
@@ -153,7 +154,7 @@ class Grants:
         if old is None and len(self.grants) >= MAX_GRANTS:
             raise UserError(f"{MAX_GRANTS} paths are granted already", fix="revoke some with pairvol path revoke")
 
-        planner = ChangePlanner(self._account, _combine(self.grants))
+        planner = ChangePlanner(self._account, _combine(self.grants), is_for_command=holder is Holder.COMMAND)
         if is_renewal and old is not None:
             plan = partial(planner.plan_renewal, need.path, need.use, old.changes)
         else:
@@ -230,11 +231,15 @@ class Grants:
         self._save(result.values())
 
     async def follow_record(self) -> None:
-        """Revoke the grants that the site record has used, and no longer uses."""
+        """Make the site record's new volume files private, and revoke the grants that it no longer uses."""
         if not self.grants or (stores := RecordedStores.read(self._installation.state_dir)) is None:
             return
 
         used = {each.key for each in self.grants if stores.includes(each.need)}
+        for grant in self.grants:
+            if grant.key in used and not grant.was_used and grant.use is PathUse.VOLUME:
+                with suppress(OSError, UserError):  # the command warns if the file stays open
+                    await _access(grant.path, partial(make_volume_private, self._account, grant.path))
         self._save(replace(each, was_used=True) if each.key in used else each for each in self.grants)
 
         ended = [each for each in self.grants if each.was_used and each.key not in used]

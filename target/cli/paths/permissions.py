@@ -30,6 +30,7 @@ from target.cli.paths.resolution import Node, Resolution, resolve
 from target.volumes.acl import ACL_XATTR, READ, SEARCH, WRITE, get_user_permissions, set_user_permissions
 from target.volumes.block_device import is_missing_device
 from target.volumes.companion_files import ATOMIC_LOG_SUFFIX, KEY_SUFFIX, SIDE_DIRECTORY_SUFFIX, mark_as_placeholder
+from target.volumes.private_files import make_private, read_acl
 
 
 class PathUse(StrEnum):
@@ -89,8 +90,13 @@ class ServiceAccount:
         shift = 6 if status.st_uid == self.uid else 3 if status.st_gid == self.gid else 0
         return status.st_mode >> shift & 0o7
 
+    def get_own_permissions(self, node: Node) -> int:
+        """Like :meth:`get_mode_permissions`, but without those that the user has only because everybody has them."""
+        is_other = node.status.st_uid != self.uid and node.status.st_gid != self.gid
+        return 0 if is_other else self.get_mode_permissions(node)
+
     def get_acl_permissions(self, node: Node) -> int:
-        return get_user_permissions(_read_acl(node), node.status.st_mode, self.uid)
+        return get_user_permissions(read_acl(node.alias), node.status.st_mode, self.uid)
 
     def can_write(self, node: Node) -> bool:
         return bool((self.get_mode_permissions(node) | self.get_acl_permissions(node)) & WRITE)
@@ -113,10 +119,14 @@ class ServiceAccount:
 class ChangePlanner:
     """Collects the changes for one grant, by real path. ``known`` has those of the existing grants.
 
-    ``changes`` are to be made, in their order. ``kept`` have been made before, and must only stay recorded.
+    ``changes`` are to be made, in their order. ``kept`` have been made before, and must only stay recorded. With
+    ``is_for_command``, a writable volume file will become private, so the permissions of others do not count for it.
     """
 
-    def __init__(self, account: ServiceAccount, known: Mapping[str, AccessChange]) -> None:
+    def __init__(
+        self, account: ServiceAccount, known: Mapping[str, AccessChange], *, is_for_command: bool = False
+    ) -> None:
+        self._is_for_command = is_for_command
         self._account = account
         self._known = known
         self.changes: dict[str, AccessChange] = {}
@@ -174,7 +184,7 @@ class ChangePlanner:
         elif not (stat.S_ISREG(mode) or stat.S_ISBLK(mode)):
             raise UserError(f"{node.path} is not a regular file", fix="name a file or a block device")
         elif use is PathUse.VOLUME and mode & 0o222:  # the array refuses a file that nobody may write to
-            self._require(node, READ | WRITE)
+            self._require(node, READ | WRITE, will_be_private=self._is_for_command and stat.S_ISREG(mode))
             if node.status.st_size:
                 self._add(node, AccessChange(has_data=True))
         else:
@@ -240,7 +250,7 @@ class ChangePlanner:
         finally:
             os.close(parent)
 
-    def _require(self, node: Node, permissions: int) -> None:
+    def _require(self, node: Node, permissions: int, *, will_be_private: bool = False) -> None:
         """Plan an ACL entry, unless the mode or the administrator's own entry already gives ``permissions``."""
         known = self._known.get(str(node.path), AccessChange())
         if known.is_created:
@@ -250,7 +260,8 @@ class ChangePlanner:
         previous = self._account.get_acl_permissions(node)
         if known.permissions:
             previous &= known.previous_permissions
-        if permissions & ~(self._account.get_mode_permissions(node) | previous):
+        get_from_mode = self._account.get_own_permissions if will_be_private else self._account.get_mode_permissions
+        if permissions & ~(get_from_mode(node) | previous):
             node.check_has_one_name()
             self._add(node, AccessChange(permissions, previous))
 
@@ -270,6 +281,17 @@ def make_change(account: ServiceAccount, path: str, change: AccessChange) -> Non
         if change.is_made_sticky:
             _set_sticky(node, is_sticky=True)
         _write_entry(node, account, change.permissions | change.previous_permissions)
+
+
+def make_volume_private(account: ServiceAccount, path: str) -> None:
+    """Close a granted volume file to other users.
+
+    The user must keep write access. That also excludes any file of another user to which it could redirect ``path``.
+    """
+    with resolve(path, may_follow=True) as found:
+        node = found.target
+        if node is not None and (account.get_own_permissions(node) | account.get_acl_permissions(node)) & WRITE:
+            make_private(node.alias, keeps_group=node.status.st_gid == account.gid)
 
 
 def undo_change(account: ServiceAccount, path: str, change: AccessChange, remaining: AccessChange | None) -> None:
@@ -353,17 +375,8 @@ def read_trusted_text(account: ServiceAccount, path: str) -> str:
             return decode_text(read_limited(file, path), "replace")
 
 
-def _read_acl(node: Node) -> bytes:
-    try:
-        return os.getxattr(node.alias, ACL_XATTR)
-    except OSError as error:
-        if error.errno in (errno.ENODATA, errno.EOPNOTSUPP):
-            return b""
-        raise
-
-
 def _write_entry(node: Node, account: ServiceAccount, permissions: int) -> None:
-    old = _read_acl(node)
+    old = read_acl(node.alias)
     new = set_user_permissions(old, node.status.st_mode, account.uid, permissions)
     if new == old or not (old or permissions):
         return

@@ -48,6 +48,7 @@ from target.volumes.content_samples import ContentRecord
 from target.volumes.file_opening import probe_file
 from target.volumes.file_volume import FileVolume
 from target.volumes.network_volume import NetworkVolume
+from target.volumes.private_files import adopt_file, check_can_be_private
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
 
 log = logging.getLogger("pairvol.management")
@@ -234,6 +235,8 @@ class SiteVolume:
     async def set_place(self, store: Store, prepare: Preparation) -> None:
         """Record the new place of the offline volume's own store."""
         await self._write(replace(self._require_record(), store=make_relative(store, self.base)), prepare)
+        if (path := self.path) is not None and not self.require().write_protected:
+            await access_store(path, partial(adopt_file, path))
 
     async def measure_store(self) -> tuple[int, bool]:
         """Return the size in bytes of the online volume's store, and whether the array can extend it.
@@ -388,7 +391,7 @@ async def create_volumes(records: Mapping[SiteVolume, VolumeRecord]) -> None:
     new: list[SiteVolume] = []
 
     async def check_unused(config: ArrayConfig) -> None:
-        """Check the names and the stores under the reloader's lock, and note which stores are new."""
+        """Check the names and the stores under the reloader's lock, note the new stores, and adopt the others."""
         locations = first.list_locations()
         for volume, store in stores.items():
             exists = await store_exists(store)
@@ -397,6 +400,8 @@ async def create_volumes(records: Mapping[SiteVolume, VolumeRecord]) -> None:
                 raise UserError(f"another command has just added {volume.name} or its file", fix="repeat the command")
             if not exists:
                 new.append(volume)
+            elif store.file is not None and not records[volume].is_write_protected:
+                await access_store(Path(store.file), partial(adopt_file, Path(store.file)))
 
     async def delete_new() -> None:
         for volume in new:
@@ -474,6 +479,8 @@ def _probe_new_file(path: Path, settings: VolumeSettings, is_read_only: bool) ->
     volume_id, _ = probe_file(
         path, size_bytes, settings.block, read_only=is_read_only, is_thin=settings.is_thin, is_served=False
     )
+    if not is_read_only:
+        check_can_be_private(path)
     if not is_taken(path):
         _check_file_size(path.parent, size_bytes)
     return volume_id

@@ -27,6 +27,7 @@ from target.cli.paths.permissions import PathUse, ServiceAccount
 from target.configuration.site_record import SiteRecord, Store, VolumeRecord
 from target.volumes.acl import ACL_XATTR, READ, SEARCH, WRITE, get_user_permissions, set_user_permissions
 from target.volumes.companion_files import is_placeholder
+from target.volumes.private_files import read_shared_bits
 
 ACCOUNT = ServiceAccount("array", 54321, 54321)
 
@@ -263,6 +264,7 @@ async def test_companions_of_root_stay_granted_until_their_volume_ends(machine: 
     companions = [Path(f"{machine.old}{suffix}") for suffix in (".key", ".snapshots/1")]
     for each in companions:
         each.touch(0o600)
+    machine.old.chmod(0o600)
     before = machine.describe()
     for _ in range(2):
         await machine.run(volume(machine.old))
@@ -327,6 +329,7 @@ async def test_revocation_waits_for_an_absent_file_system(
         monkeypatch.setattr(
             os.path, "ismount", lambda path: not away.exists() if Path(path) == machine.private else is_mount(path)
         )
+    machine.old.chmod(0o600)
     before = machine.describe()
     await machine.run(volume(machine.old))
     await machine.record(machine.old)
@@ -338,3 +341,14 @@ async def test_revocation_waits_for_an_absent_file_system(
     away.replace(machine.private)
     await machine.start()
     assert machine.describe() == before
+
+
+@pytest.mark.parametrize(("mode", "group"), [(0o644, 0), (0o666, 0), (0o664, ACCOUNT.gid)])
+async def test_volume_file_becomes_private_once_the_site_has_recorded_it(machine, mode, group):
+    os.chown(machine.old, 0, group)
+    machine.old.chmod(mode)
+    await machine.run(volume(machine.old))
+    assert machine.old.stat().st_mode & 0o004
+    await machine.record(machine.old)
+    assert read_shared_bits(machine.old) == (0o060 if group else 0)
+    assert can("-w", machine.old) and not machine.problems

@@ -37,6 +37,7 @@ from target.replication.resync.data_scan import Content
 from target.volumes.block_device import is_block_device, is_missing_device
 from target.volumes.file_opening import probe_file
 from target.volumes.file_volume import FileVolume
+from target.volumes.private_files import adopt_file, check_can_be_private
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
 from target.volumes.volume_identity import read_volume_id
 
@@ -108,6 +109,8 @@ async def check_new_file(context: Context, volume: VolumeConfig, path: Path, siz
     """Return the content of ``path``. Raises UserError if it cannot become the volume's store, or is another's."""
     await access_store(path, partial(check_not_reserved, context.array.config, volume.name, path))
     content = await _examine(path, volume, size_bytes)
+    if not volume.write_protected:
+        await access_store(path, partial(check_can_be_private, path))
     volume_id = await access_store(path, partial(read_volume_id, path)) or ""
     await context.array.storage.served_files.check_not_copy(
         path, volume_id, volume.name, context.reloader.config.volumes
@@ -135,6 +138,8 @@ async def create_store(volume: VolumeConfig, store: Store, size_bytes: int) -> s
         await access_store(path, partial(_create_if_empty, path, size_bytes), CHANGE_TIMEOUT_SECONDS)
     except OSError as error:
         raise UserError(f"{path}: {error.strerror}", fix="choose another --file") from None
+    if not volume.write_protected:
+        await access_store(path, partial(adopt_file, path))
     volume_id, _ = await access_store(path, partial(probe, read_only=True, is_served=False))
     return volume_id
 
