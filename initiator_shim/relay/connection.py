@@ -22,6 +22,7 @@ from storage_model.event_marks import STEP, EventMarks
 from storage_model.nexus import normalise_name, shorten_name
 from storage_model.options.address import Address
 from storage_model.process.input_throttle import InputThrottle, lift_throttle
+from storage_model.process.local_users import find_tcp_user, is_own_user
 from storage_model.process.tcp import connect
 from storage_model.protocol.pair_cdb import SHARED_SHIM, name_shim
 from storage_model.quoting import shorten
@@ -149,6 +150,14 @@ class _Side(asyncio.BufferedProtocol):
             asyncio.get_running_loop().call_later(_CLOSE_TIMEOUT_SECONDS, transport.abort)
 
 
+def _describe_user(transport: asyncio.Transport) -> str:
+    """Return the value of ``USER_LOGIN_KEY`` for a host's connection, or "" if it has the shim's own rights."""
+    user = find_tcp_user(transport)
+    if is_own_user(user):
+        return ""
+    return "unknown" if user is None else str(user)
+
+
 class RelayedConnection:
     """An accepted host connection and its connection to the array. ``host`` is the host's IP address.
 
@@ -184,7 +193,8 @@ class RelayedConnection:
             self._host_address = str(Address(*peer[:2]))
 
         declared_name = name_shim(self._served_host) if self._served_host else SHARED_SHIM
-        self.relay = Relay(str(address), declared_name=declared_name)
+        declared_user = "" if self._served_host else _describe_user(transport)  # a token implies access rules
+        self.relay = Relay(str(address), declared_name=declared_name, declared_user=declared_user)
         self._login_timer = self._loop.call_later(_LOGIN_TIMEOUT_SECONDS, self._on_login_timeout)
         self._owner.admit(self)
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from storage_model.errors import RemoteProtocolError
-from storage_model.protocol.pair_cdb import SHIM_LOGIN_KEY
+from storage_model.protocol.pair_cdb import SHIM_LOGIN_KEY, USER_LOGIN_KEY
 from storage_model.standards.iscsi_codes import RejectReason
 from storage_model.standards.iscsi_text import parse_in_range
 from storage_model.volume import Buffer
@@ -101,6 +101,8 @@ class LoginTracker:
     own_address: str
     declared_name: str = ""
     """The shim's initiator name, if the array is to learn that this shim relays the session."""
+    declared_user: str = ""
+    """The value of ``USER_LOGIN_KEY``, if the login needs one."""
     array_address: str = ""
     initiator_name: str = ""
     target_name: str | None = None
@@ -131,6 +133,8 @@ class LoginTracker:
         forwarded = [self._track_and_clamp(pair, host=True) for pair in pairs]
         if self.declared_name and self.initiator_name and not was_named and not self.is_discovery:
             forwarded.append((SHIM_LOGIN_KEY.encode(), self.declared_name.encode()))
+            if self.declared_user:
+                forwarded.append((USER_LOGIN_KEY.encode(), self.declared_user.encode()))
         return forwarded
 
     def rewrite_from_array(self, pairs: list[KeyValue]) -> list[KeyValue]:
@@ -143,6 +147,8 @@ class LoginTracker:
         for key, value in pairs:
             if key == b"TargetAddress":
                 target.append(value)
+                continue
+            if key == USER_LOGIN_KEY.encode():  # NotUnderstood from an array of 0.6.0, for a key that the host lacks
                 continue
 
             forwarded += self._rewrite_addresses(target)

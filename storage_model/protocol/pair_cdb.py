@@ -45,6 +45,11 @@ SHIM_LOGIN_KEY = "X-org.pairvol.Shim"
 """The declarative login key (RFC 7143 §13.22) with which a host's shim adds its own name to each relayed login."""
 SHARED_SHIM = "shared"
 """The value of ``SHIM_LOGIN_KEY`` from a shim without a token, which belongs to no particular host."""
+USER_LOGIN_KEY = "X-org.pairvol.User"
+"""The declarative login key of a shim without a token for a client other than root and the shim's own user.
+
+Its value is the ID of the local user, or ``unknown``. An array without access rules would otherwise see only the shim.
+"""
 
 
 class PairIn(IntEnum):

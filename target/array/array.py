@@ -15,6 +15,7 @@ from storage_model.formats import to_json_value
 from storage_model.nexus import ITNexus
 from storage_model.pair.timeouts import STOP_FLUSH_TIMEOUT_SECONDS
 from storage_model.process.listening_sockets import ListeningSockets, probe_addresses
+from storage_model.process.local_users import is_own_or_shim_user
 from storage_model.process.locations import ISCSI_SOCKET
 from target.api.array_report import ArrayReport
 from target.api.health_report import Health
@@ -118,8 +119,8 @@ class Array:
             if witness is not None:
                 self.remote.set_witness(witness, config.witness)
 
-        access = AccessControl(random_bytes=os.urandom)
-        access.rules = secrets.access_rules
+        access = AccessControl(secrets.access_rules, os.urandom, is_own_or_shim_user)
+        access.open_luns = config.open_luns
         access.discovery = secrets.discovery_rule
         self.portal: IscsiPortal = IscsiPortal(
             _describe_target(config),

@@ -17,6 +17,7 @@ from storage_model.process.user_files import read_text, require_text
 from storage_model.shell import format_command
 from target.configuration.config import ArrayConfig, assign_default_files, check_iqn, parse_config_text, read_document
 from target.configuration.derivation import Sources, derive_config, keep_closed
+from target.configuration.exposure import check_exposure
 from target.configuration.lun_history import LunHistory, LunRecord, assign_numbers
 from target.configuration.options import apply_options, parse_volume_option
 from target.configuration.schema import Document, write_table
@@ -106,11 +107,15 @@ class ConfigSource:
     def _build(self, sources: Sources, files: SiteFiles | None) -> ArrayConfig:
         state_dir = self._find_state_dir(sources.file)
         if self.volumes and state_dir is None:
-            return _apply_environment(self._apply_override(self._parse_volumes(None)))
-        written = self._parse_file(sources, state_dir, () if files is None else files.read_lun_history())
-        config = derive_config(written, sources.record, sources.catalog)
-        config.check()
-        return keep_closed(_apply_environment(self._apply_override(config)), sources.record)
+            config = self._parse_volumes(None)
+        else:
+            written = self._parse_file(sources, state_dir, () if files is None else files.read_lun_history())
+            config = derive_config(written, sources.record, sources.catalog)
+            config.check()
+
+        config = keep_closed(_apply_environment(self._apply_override(config)), sources.record)
+        check_exposure(config)
+        return config
 
     def _describe_written(self, file: Document, state_dir: str) -> WrittenConfiguration:
         config = self._parse_file(Sources(file), state_dir, ())

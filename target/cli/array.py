@@ -148,7 +148,8 @@ def _serve_fault_control(testbed: Testbed | None, control: FaultControl | None) 
         return nullcontext("")
     from target.emulator.control import http_control  # imported lazily: aiohttp is slow to import
 
-    return http_control.serving_http_control(http_control.ArrayResources(testbed).list_routes(), *control)
+    resources = http_control.ArrayResources(testbed)
+    return http_control.serving_http_control(resources.list_routes(), *control, resources.is_private)
 
 
 def _raise_descriptor_limit() -> None:

@@ -42,7 +42,7 @@ def add_array_arguments(parser: argparse.ArgumentParser) -> None:
         action="append",
         metavar="SETTING[,...]",
         help="add an access rule; see the settings below; repeatable, and the first matching rule applies"
-        " (default: every initiator may use every LUN, unless the array has had a rule before)",
+        " (default: volumes in memory are open to everybody, and others only to root and this user, on loopback)",
     )
     target.add_argument(
         "--login", action="append", metavar="KEY=VALUE", help="set a login key of the target; see below; repeatable"

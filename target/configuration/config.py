@@ -133,7 +133,7 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True, dict=True):
     access: Annotated[
         tuple[AccessConfig, ...], Meta(max_length=MAX_ACCESS_RULES, title="access rules"), RELOADABLE
     ] = ()
-    """The access rules; the first match applies. If there are none, every initiator may log in and use every LUN."""
+    """The access rules; the first match applies. Without any, only the volumes in memory are open to everybody."""
     discovery: Annotated[ChapConfig, RELOADABLE] = NO_AUTH
     login_section: LoginSection = field(name="login", default=LoginSection())
     events: EventsConfig = EventsConfig()
@@ -170,6 +170,12 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True, dict=True):
         """Each portal, with the tag of its portal group."""
         groups = all_portal_groups(self.portals, self.portal_groups)
         return [(address, group.tag) for group in groups for address in group.portals]
+
+    @property
+    def open_luns(self) -> frozenset[int] | None:
+        """The LUNs that everybody may use if there is no access rule: those in memory, or None if that is all."""
+        luns = frozenset(volume.lun for volume in self.volumes if not volume.is_lasting)
+        return None if len(luns) == len(self.volumes) else luns
 
     @property
     def site_name(self) -> str:

@@ -44,6 +44,8 @@ class RemoteCopyConfig(Table, frozen=True, kw_only=True):
     """The certificate's private key, without a passphrase."""
     ca_file: OptionalPath = None
     """The CA that signed the peer's certificate, or the peer's self-signed certificate."""
+    insecure: bool = False
+    """Whether to allow a link beyond loopback without TLS. Every client that reaches it can then pose as the peer."""
     key_pair: Annotated[KeyPair | None, NOT_A_KEY] = None
     """With ``trusted``, this replaces the three files if the link comes from the site record."""
     trusted: Annotated[str, NOT_A_KEY] = ""

@@ -245,6 +245,11 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
         """The URL of the NBD export or RBD image, or None if the backing store is local."""
         return self.nbd if self.rbd is None else f"rbd:{self.rbd}"
 
+    @property
+    def is_lasting(self) -> bool:
+        """True if the data outlives the process."""
+        return self.file is not None or self.remote_url is not None
+
     def check_is_managed(self, fix: str) -> None:
         """Raise UserError if the volume is hand-written, so that no command may change it. ``fix`` is the edit."""
         if not self.is_managed:

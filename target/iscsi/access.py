@@ -1,10 +1,10 @@
 """Access control: the permitted initiators and source addresses, with their CHAP accounts and LUN masks.
 
 The first rule that matches both the initiator name and its address applies. If no rule matches, login is denied. If
-there are no rules at all, every initiator has access.
+there are no rules at all, the array's *owners* on this machine have access, and others only to the open LUNs.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
@@ -17,7 +17,7 @@ from target.scsi.unit.lun_mask import LunMask
 Network = IPv4Network | IPv6Network
 
 NOBODY = "iqn.2026-11.org.pairvol:nobody"
-"""The initiator of a rule that matches no name. It stands in for the hosts, because an array without rules is open."""
+"""The initiator of a rule that matches no name. It keeps an array closed that would otherwise have no rule."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,20 +71,31 @@ class AccessControl:
     """A target's access rules, which may be replaced at run time, and its CHAP challenges.
 
     Only the CHAP accounts of the ``discovery`` rule are used; they authenticate discovery sessions. ``random_bytes`` is
-    the OS random source, required if any rule uses CHAP.
+    the OS random source, required if any rule uses CHAP. ``is_owner`` returns True for the ID of a local user who needs
+    no rule.
     """
 
-    def __init__(self, rules: Sequence[AccessRule] = (), random_bytes: RandomBytes | None = None) -> None:
+    def __init__(
+        self,
+        rules: Sequence[AccessRule] = (),
+        random_bytes: RandomBytes | None = None,
+        is_owner: Callable[[int | None], bool] = lambda user: False,
+    ) -> None:
         self.rules = tuple(rules)
+        self.is_owner = is_owner
+        self.open_luns: frozenset[int] | None = None
+        """The LUNs that others than the owners may use if there are no rules. None stands for all."""
         self.discovery = ALLOW_ALL
         self.challenges = Challenges(random_bytes or _no_random_source)
 
-    def find_rule(self, name: str, host: str) -> AccessRule | None:
+    def find_rule(self, name: str, host: str, *, is_owner: bool = True) -> AccessRule | None:
         """Return the first rule that matches the initiator's name and address, or None if it may not log in."""
-        if not self.rules:
+        if self.rules:
+            address = peer_address(host)
+            return next((rule for rule in self.rules if rule.matches(name, address)), None)
+        if is_owner or self.open_luns is None:
             return ALLOW_ALL
-        address = peer_address(host)
-        return next((rule for rule in self.rules if rule.matches(name, address)), None)
+        return AccessRule(mask=LunMask(self.open_luns, can_see_exports=False)) if self.open_luns else None
 
     def list_hosts(self, lun: int, known: Collection[str]) -> list[str]:
         """Return the initiators that a rule for ``lun`` names, and those of ``known`` that its pattern matches."""

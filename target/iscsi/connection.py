@@ -125,6 +125,7 @@ class Connection:
         limits: Limits | None = None,
         access: AccessControl | None = None,
         peer_host: str = "",
+        peer_user: int | None = None,
         buffer_usage: BufferUsage | None = None,
         can_zero_copy: bool = False,
     ) -> None:
@@ -134,7 +135,7 @@ class Connection:
         self._local_address = local_address
 
         self._stream = PduStream(LOGIN_DATA_SEGMENT_LENGTH)
-        self._login = LoginNegotiation(target, self._limits, access, peer_host)
+        self._login = LoginNegotiation(target, self._limits, access, peer_host, peer_user)
         self._window: CommandWindow[RawPdu] = CommandWindow(0, self._limits.queue_depth)
         self._outgoing = SendQueue(self._window)
         self._login_phase = LoginPhase(self._login, self._outgoing)

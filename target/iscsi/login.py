@@ -8,13 +8,14 @@ The target normally only answers. It offers a key itself if the key has a config
 finish the login without it (§6.2).
 """
 
+import re
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import Any
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.nexus import ITNexus, is_valid_name_length
-from storage_model.protocol.pair_cdb import SHARED_SHIM, SHIM_LOGIN_KEY
+from storage_model.protocol.pair_cdb import SHARED_SHIM, SHIM_LOGIN_KEY, USER_LOGIN_KEY
 from storage_model.quoting import quote
 from storage_model.standards.iscsi_chap import CHAP_KEYS
 from storage_model.standards.iscsi_pdu import LoginRequestPdu, LoginResponsePdu, LoginStatus, Opcode, Stage
@@ -108,12 +109,17 @@ class LoginNegotiation:
     """The state of one login, from the first request to the final response.
 
     ``receive`` raises RemoteProtocolError with a :class:`LoginStatus` if the login fails. The attributes hold the
-    negotiated values once ``is_complete`` is true. ``peer_host`` is the initiator's address. Call ``close`` when the
-    login ends, whether or not it succeeded.
+    negotiated values once ``is_complete`` is true. ``peer_host`` is the initiator's address, and ``peer_user`` its
+    user ID if it is on this machine. Call ``close`` when the login ends, whether or not it succeeded.
     """
 
     def __init__(
-        self, target: TargetDescription, limits: Limits, access: AccessControl | None = None, peer_host: str = ""
+        self,
+        target: TargetDescription,
+        limits: Limits,
+        access: AccessControl | None = None,
+        peer_host: str = "",
+        peer_user: int | None = None,
     ) -> None:
         self.initiator_name = ""
         self.isid = bytes(6)
@@ -127,6 +133,7 @@ class LoginNegotiation:
 
         self._access = access or AccessControl()
         self._peer_host = peer_host
+        self._peer_user = peer_user
         self._shim = ""  # the initiator name of the shim that relays this login, if it has declared one
         self._chap: TargetChap | None = None  # set once AuthMethod=CHAP is negotiated
         self._target = target
@@ -241,12 +248,16 @@ class LoginNegotiation:
 
     def _find_rule(self) -> AccessRule | None:
         """Return the access rule for this initiator and session type, or None if it may not log in."""
-        rule = self._access.find_rule(self.initiator_name, self._peer_host)
+        rule = self._find_host_rule()
         return self._access.discovery if self.is_discovery and rule is not None else rule
+
+    def _find_host_rule(self) -> AccessRule | None:
+        is_owner = self._peer_user is not None and self._access.is_owner(self._peer_user)
+        return self._access.find_rule(self.initiator_name, self._peer_host, is_owner=is_owner)
 
     def is_target_visible(self) -> bool:
         """Return whether the current access rules let this initiator see the target."""
-        return self._access.find_rule(self.initiator_name, self._peer_host) is not None
+        return self._find_host_rule() is not None
 
     def _check_limits(self, request: LoginRequestPdu) -> None:
         self._request_count += 1
@@ -333,9 +344,14 @@ class LoginNegotiation:
         if target_name is not None and not self._target.has_name(target_name):
             raise RemoteProtocolError(f"unknown target name {target_name!r}", LoginStatus.NOT_FOUND)
 
+        # A shim's connection belongs to the shim's user, so it declares that of its client. Only an owner is trusted.
+        declared = pairs.pop(USER_LOGIN_KEY, None)
+        if declared is not None and self._access.is_owner(self._peer_user):
+            self._peer_user = int(declared) if re.fullmatch("[0-9]{1,10}", declared) else None
+
         rule = self._find_rule()
         if rule is None:
-            raise RemoteProtocolError("no access rule for this initiator", LoginStatus.AUTHORIZATION_FAILURE)
+            raise RemoteProtocolError(self._explain_refusal(), LoginStatus.AUTHORIZATION_FAILURE)
 
         # A shim adds its name to each login that it relays.
         self._shim = pairs.pop(SHIM_LOGIN_KEY, "")
@@ -345,6 +361,15 @@ class LoginNegotiation:
                 LoginStatus.AUTHORIZATION_FAILURE,
             )
         self.rule = rule
+
+    def _explain_refusal(self) -> str:
+        if self._access.rules:
+            return "no access rule for this initiator"
+        client = "a client whose user is unknown" if self._peer_user is None else f"user {self._peer_user}"
+        return (
+            f"without an access rule, only root and the array's own user may log in, not {client}; add --access"
+            " initiator=IQN, or admit everybody with --access 'initiator=*'"
+        )
 
     @property
     def _is_authenticated(self) -> bool:
@@ -380,7 +405,7 @@ class LoginNegotiation:
         """Select the AuthMethod that the access rule requires. Raises if the initiator does not offer it (§12.1)."""
         if self.is_discovery and self.rule.chap is None and offered.split(",")[0] != NONE:
             # Discovery needs no authentication, but the initiator prefers it. Use the account of its normal sessions.
-            self.rule = self._access.find_rule(self.initiator_name, self._peer_host) or self.rule
+            self.rule = self._find_host_rule() or self.rule
 
         account = self.rule.chap
         answer = negotiate("AuthMethod", offered, TARGET_VALUES["AuthMethod"] if account is None else "CHAP")

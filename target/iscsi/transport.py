@@ -14,6 +14,7 @@ from storage_model.event_marks import STEP
 from storage_model.nexus import ITNexus
 from storage_model.options.address import format_address
 from storage_model.process.input_throttle import lift_throttle
+from storage_model.process.local_users import find_tcp_user
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.iscsi_pdu import AsyncEvent
 from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, encode_sense
@@ -149,6 +150,7 @@ class PortalConnection(asyncio.BufferedProtocol):
             limits=self._portal.new_connection_limits(),
             access=access,
             peer_host=self.host,
+            peer_user=None if access.rules else find_tcp_user(transport),  # an array with a rule keeps one
             buffer_usage=self._portal.buffer_usage,
             can_zero_copy=True,
         )

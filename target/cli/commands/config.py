@@ -73,6 +73,8 @@ def _check(args: argparse.Namespace) -> int:
     with ConfigSource.from_options(args).preview() as (config, state):
         parse_fault_control(args, config.allow_faults)
         asyncio.run(check_start(config, state))
+    if not config.access and config.open_luns is not None:
+        print("note: without an access rule, only root and the array's own user can use its stored data")
     print(f"{escape_controls(config.source)}: configuration is valid")
     return OK
 

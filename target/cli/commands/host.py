@@ -221,7 +221,7 @@ def _format_list(result: HostListResult) -> Output:
     managed = {host.name for site in sites for host in site.hosts if host.managed}
     for site in sites:
         if not site.has_rules:
-            lines.append(f"{site.site} has no access rules, so every initiator can use every volume there")
+            lines.append(f"{site.site} has no access rules, so only root and the array's user can use its stored data")
         missing = managed.difference(host.name for host in site.hosts)
         lines += [f"{name} is missing at {site.site}; see pairvol health" for name in sorted(missing)]
     if result.absent_site:

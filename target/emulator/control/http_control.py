@@ -1,6 +1,7 @@
 """The HTTP control interface, with which tests in any language set faults and read the request history. [IO]
 
-It rejects requests from web pages. Without a token, it listens only on a loopback address.
+It rejects requests from web pages. Without a token, it listens only on a loopback address, and a private array accepts
+only root and its own user there.
 """
 
 import asyncio
@@ -21,6 +22,7 @@ from storage_model.options.secret import Secret, has_token
 from storage_model.options.sizes import parse_size
 from storage_model.process.input_throttle import lift_throttle
 from storage_model.process.listening_sockets import describe_listen_error
+from storage_model.process.local_users import find_tcp_user, is_own_user
 from storage_model.process.tcp import listen
 from storage_model.process.user_files import read_limited, require_text
 from storage_model.quoting import escape_controls, shorten
@@ -34,8 +36,10 @@ from target.emulator.control.volume_control import MAX_BLOCK_IO_BYTES
 from target.emulator.device_profiles.files import SHIPPED
 from target.emulator.faults.injector import SetFault
 from target.emulator.faults.syntax import parse_faults, parse_seconds
+from target.iscsi.access import AccessRule
 from target.iscsi.request_history import RequestRecord
 from target.network.web_runner import WebRunner
+from target.scsi.unit.lun_mask import LunMask, Role
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 _LUN = r"/luns/{lun:\d{1,5}}"
@@ -63,13 +67,18 @@ _PORT_SETTINGS = "alua|redirect|down|up"
 
 @asynccontextmanager
 async def serving_http_control(
-    routes: list[web.RouteDef], address: Address, token: Secret | None = None
+    routes: list[web.RouteDef],
+    address: Address,
+    token: Secret | None = None,
+    is_private: Callable[[], bool] = lambda: False,
 ) -> AsyncIterator[str]:
     """Serve ``routes`` at ``address`` until the block ends, and yield its URL. Raises UserError."""
 
     @web.middleware
     async def authenticate(request: web.Request, handler: Handler) -> web.StreamResponse:
         _check_client(request, token)
+        if token is None and is_private():
+            _check_user(request)
         lift_throttle(request.transport)
         return await handler(request)
 
@@ -104,6 +113,14 @@ def _check_client(request: web.Request, token: Secret | None) -> None:
     if token is not None and not has_token(request.headers.get("Authorization", ""), token):
         text = "the token is missing or wrong; send the header Authorization: Bearer TOKEN\n"
         raise web.HTTPUnauthorized(text=text, headers={"WWW-Authenticate": 'Bearer realm="pairvol"'})
+
+
+def _check_user(request: web.Request) -> None:
+    if request.transport is None or not is_own_user(find_tcp_user(request.transport)):
+        raise web.HTTPForbidden(
+            text="the array has a volume that is not in memory, so only root and its own user may control it; start it"
+            " with --fault-token-env NAME, or admit everybody with --access 'initiator=*'\n"
+        )
 
 
 @web.middleware
@@ -158,6 +175,12 @@ class ArrayResources:
     def __init__(self, testbed: Testbed) -> None:
         self._testbed = testbed
         self._faults = testbed.faults
+
+    def is_private(self) -> bool:
+        """Return True if the array has lasting data, unless its only access rule gives that to everybody anyway."""
+        access = self._testbed.array.portal.access
+        is_for_everybody = access.rules in [(AccessRule(mask=LunMask(role=role)),) for role in Role]
+        return access.open_luns is not None and not is_for_everybody
 
     def list_routes(self) -> list[web.RouteDef]:
         """Return all routes. Those of faults and unit attentions exist both for the whole array and for one LUN."""

@@ -12,6 +12,7 @@ from target.array.array import Array
 from target.array.reload import Reloader
 from target.array.served_volume import ServedVolume
 from target.configuration.config import ArrayConfig, assign_default_files
+from target.configuration.exposure import check_exposure
 from target.configuration.lun_history import first_free
 from target.configuration.rules import MAX_VOLUMES
 from target.configuration.schema import check_unique
@@ -62,6 +63,7 @@ class VolumeControl:
 
         config = assign_default_files(replace(config, volumes=volumes))
         check_unique(config.volumes, "name", "lun", "file")
+        check_exposure(config)
         return config
 
     async def resize(self, lun: int, size: str) -> None:

@@ -139,7 +139,7 @@ def _list_accounts(context: Context) -> Iterator[Credential]:
         elif rule.initiator != NOBODY:
             yield Credential(CredentialKind.HOST, rule.initiator, detail)
     if not config.access:
-        yield Credential(CredentialKind.HOST, "*", "no access rules, so every initiator is admitted")
+        yield Credential(CredentialKind.HOST, "*", "no access rules, so local root and the array's user are admitted")
 
     if config.discovery.chap is not None:
         yield Credential(CredentialKind.HOST, "discovery", f"CHAP user {config.discovery.chap.user}")

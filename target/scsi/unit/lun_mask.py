@@ -42,6 +42,8 @@ class LunMask:
     """True if that shim relays the session or, if the host has none, a shim without a token does."""
     needs_shim: bool = True
     """False if the access rule allows a RESERVE of a quorum disk that no shim arbitrates."""
+    can_see_exports: bool = True
+    """False if the initiator's name, which anybody can claim, must not give it the snapshots exported to that name."""
 
     @property
     def can_reserve_quorum(self) -> bool:

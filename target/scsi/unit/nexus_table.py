@@ -34,7 +34,8 @@ class NexusTable:
 
     def get_allowed_luns(self, nexus: ITNexus) -> InitiatorLuns:
         """Return the LUNs that the nexus may see, whether or not they have an LU."""
-        return InitiatorLuns(nexus.initiator_name, self.masks.get(nexus, NO_RULES).luns, self.private_luns)
+        mask = self.masks.get(nexus, NO_RULES)
+        return InitiatorLuns(nexus.initiator_name if mask.can_see_exports else "", mask.luns, self.private_luns)
 
     def has_lun_list(self, nexus: ITNexus) -> bool:
         """Return True if the LUN mask of the nexus allows only certain volumes."""

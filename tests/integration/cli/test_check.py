@@ -38,7 +38,7 @@ async def test_check_refuses_what_a_start_refuses(tmp_path: Path, capsys: pytest
     assert "no such directory" in await check(good + new_volume + 'size = "1MiB"\nfile = "/nowhere/x.img"\n')
     assert "no such file" in await check(good + new_volume + 'file = "x.img"\n')
     assert "free space" in await check(good + new_volume + 'size = "1PiB"\nprovisioning = "full"\n')
-    assert "cannot listen" in await check(good, "--portal", "192.0.2.1:3260")
+    assert "cannot listen" in await check(good, "--portal", "192.0.2.1:3260", "--access", "initiator=*")
     assert "--trace" in await check(good, "--trace", "/nowhere/x.pcapng")
     with socket.create_server(arrays.b.address):
         assert "already in use" in await check(good)

@@ -76,7 +76,8 @@ def test_check_validates_a_configuration_without_serving_it(tmp_path: Path) -> N
     good = tmp_path / "array.toml"
     good.write_text(run("site-a", command=("config", "example")).stdout)
     checked = run("--config", str(good), "--portal", "127.0.0.1:0", command=("config", "check"))
-    assert checked.stdout == f"{good}: configuration is valid\n"
+    note = "note: without an access rule, only root and the array's own user can use its stored data\n"
+    assert checked.stdout == f"{note}{good}: configuration is valid\n"
     assert not (tmp_path / "state-a").exists()
     shutil.copy(good, bad := tmp_path / "bad.toml")
     bad.write_text(re.sub(r"# (certificate|private_key|ca)_file", r"\1_file", good.read_text()))

@@ -28,7 +28,10 @@ def busy() -> Iterator[str]:
         ("--http {busy}", "{busy}: cannot listen: Address already in use"),
         ("--fault-control {busy}", "{busy}: cannot listen: Address already in use"),
         ("-a {state} --portal {free} --portal {busy}", "{busy}: cannot listen: Address already in use"),
-        ("-a {state} --portal 192.0.2.1:3260", "192.0.2.1:3260: cannot listen: not an address of this machine"),
+        (
+            "-a {state} --portal 192.0.2.1:3260 --access initiator=*",
+            "192.0.2.1:3260: cannot listen: not an address of this machine",
+        ),
         ("-a {state} --http {busy}", "{busy}: cannot listen: Address already in use"),
         ("--two-sites --portal {busy} --portal {free}", "{busy}: cannot listen: Address already in use"),
         ("--two-sites --portal {free} --portal {free}", "{free}: cannot listen: Address already in use"),

@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import signal
 
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.processes import ProcessResult
 from target.testing.harness.waiting import wait_until
@@ -35,7 +36,9 @@ class CephSites(ClusterSites):
 
     def _make_array(self, site: int) -> ArrayProgram:
         volume = f"rbd=rbd/disk,ceph-conf={self._ceph.conf}"
-        arguments = "--portal", f"{portal(site)},{site + 2}", "--iqn", target(site), "--volume", volume
+        arguments = ["--portal", f"{portal(site)},{site + 2}", "--iqn", target(site), "--volume", volume]
+        arguments += ["--access", f"initiator={ADMIN_INITIATOR_NAME},address={address(site)},admin"]
+        arguments += ["--access", "initiator=*"]
         return ArrayProgram(
             self.directory, *arguments, name=f"array-{'ab'[site]}", wrapper=self._machines[site].namespace.inside()
         )

@@ -8,7 +8,7 @@ from pathlib import Path
 from target.testing.harness.arrays import NamedTarget
 from target.testing.harness.processes import READY_SECONDS
 from target.testing.harness.waiting import wait_until
-from tests.support.config_sections import PairSpec
+from tests.support.config_sections import PairSpec, section
 from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 from tests.system.linux.network import HOST_ADDRESS, Network
 
@@ -34,7 +34,7 @@ class PairInNetwork(HandWrittenSites):
 
     def _make_array(self, site: str, listen: str, peer: str, witness: str) -> ArrayUnderTest:
         number = "ab".index(site)
-        return ArrayUnderTest(
+        array = ArrayUnderTest(
             site,
             self.directory,
             self.pairs,
@@ -44,6 +44,8 @@ class PairInNetwork(HandWrittenSites):
             tag=number + 2,
             wrapper=self.network.inside(),
         )
+        array.config.write_text(array.config.read_text() + section("[[access]]", initiator="*", admin=True))
+        return array
 
     async def linked(self) -> None:
         async def is_linked() -> bool:
