@@ -13,6 +13,7 @@ from initiator_shim.config import TraceLevel
 from initiator_shim.control_session import ControlSession
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import parse_redirection
+from initiator_shim.port_holder import is_port_held
 from initiator_shim.relay.connection import RelayedConnection
 from initiator_shim.relay.relay import ArbitrationNeeded, Event, LoginStarted, Redirected, ReserveRefused, ResetSent
 from initiator_shim.relay.splice import SplicePipe
@@ -132,7 +133,7 @@ class ShimPortal:
 
     async def listen(self, address: Address, option: str = "--listen") -> Address:
         """Start accepting connections, and return the bound address. Raises UserError, which names ``option``."""
-        self._socket = ListeningSocket(Purpose.SHIM, address, self._accept)
+        self._socket = ListeningSocket(Purpose.SHIM, address, self._accept, is_shared=is_port_held())
         await self._socket.accept()
         if error := await self._socket.try_bind():
             raise UserError(f"{option} {address}: {describe_listen_error(error)}", fix=fix_for_listening(error))

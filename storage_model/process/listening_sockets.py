@@ -45,9 +45,20 @@ class Purpose(StrEnum):
 
 
 class ListeningSocket:
-    """The servers for one configured address, which may be a name with several IP addresses."""
+    """The servers for one configured address, which may be a name with several IP addresses.
 
-    def __init__(self, purpose: Purpose, address: Address, new_protocol: Callable[[], asyncio.BaseProtocol]) -> None:
+    If ``is_shared``, other sockets of this user may be bound to the address too.
+    """
+
+    def __init__(
+        self,
+        purpose: Purpose,
+        address: Address,
+        new_protocol: Callable[[], asyncio.BaseProtocol],
+        *,
+        is_shared: bool = False,
+    ) -> None:
+        self._is_shared = is_shared
         self.purpose = purpose
         self.address = address
         self.is_closed = False
@@ -91,11 +102,12 @@ class ListeningSocket:
             if host in self._servers:
                 continue
             try:
-                server = self._servers[host] = await bind(self._new_protocol, host, self.address.port)
+                server = await bind(self._new_protocol, host, self.address.port, is_shared=self._is_shared)
             except OSError as error:
                 if not _is_missing_address(error):
                     raise
                 continue
+            self._servers[host] = server
             if self._should_accept:
                 await start_accepting(server)
 

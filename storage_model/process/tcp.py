@@ -47,10 +47,14 @@ inherits the setting of the listening socket.
 """
 
 
-async def bind(new_protocol: Callable[[], asyncio.BaseProtocol], host: str, port: int) -> asyncio.Server:
+async def bind(
+    new_protocol: Callable[[], asyncio.BaseProtocol], host: str, port: int, *, is_shared: bool = False
+) -> asyncio.Server:
     """Bind every address of ``host``, and return a server for :func:`start_accepting`. Raises OSError."""
     loop = asyncio.get_running_loop()
-    server = await loop.create_server(new_protocol, host, port, backlog=ACCEPT_BATCH_SIZE, start_serving=False)
+    server = await loop.create_server(
+        new_protocol, host, port, backlog=ACCEPT_BATCH_SIZE, reuse_port=is_shared, start_serving=False
+    )
     disable_loopback_pacing(server)
     return server
 

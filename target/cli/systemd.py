@@ -86,7 +86,9 @@ ARRAY_SERVICE = SystemService(
     SYSTEM_USER, helper_units=("pairvol-paths.path", "pairvol-paths.target", "pairvol-paths.service")
 )
 WITNESS_SERVICE = SystemService("pairvol-witness")
-SHIM_SERVICE = SystemService("pairvol-shim", has_state=False, helper_units=("pairvol-login.service",))
+SHIM_SERVICE = SystemService(
+    "pairvol-shim", has_state=False, helper_units=("pairvol-login.service", "pairvol-shim-port@.service")
+)
 
 
 def install_file(path: Path, text: str, mode: int = 0o644) -> bool:

@@ -11,6 +11,7 @@ from pathlib import Path
 from initiator_shim import tracing
 from initiator_shim.chap_arguments import add_chap_arguments, load_chap_credentials
 from initiator_shim.config import DEFAULT_DEADLINE_SECONDS, DEFAULT_LISTEN, ShimConfig, TraceLevel
+from initiator_shim.port_holder import hold_port
 from initiator_shim.resource_agent.ocf import find_metadata
 from initiator_shim.service import run, serve_shim
 from storage_model import checksum
@@ -109,6 +110,7 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
         "--trace", choices=["cdb"], help="log each RESERVE with its pair commands and its answer, and each reset"
     )
     parser.add_argument("--quiet", action="store_true", help="log only warnings and errors")
+    parser.add_argument("--hold-port", action="store_true", help=argparse.SUPPRESS)  # for pairvol-shim-port@.service
 
 
 def build_configuration(args: argparse.Namespace) -> ShimConfig:
@@ -200,6 +202,9 @@ def _render_settings(config: ShimConfig, *, is_quiet: bool) -> str:
 
 def _run(args: argparse.Namespace) -> int:
     config = build_configuration(args)
+    if args.hold_port:
+        configure_logging("info")
+        hold_port(config.listen)
     if args.systemd:
         _install_service(config, is_quiet=args.quiet)
         return 0

@@ -47,7 +47,7 @@ def machine(installed_machine: Machine) -> Iterator[Machine]:
     yield installed_machine
     installed_machine.run(
         "systemctl disable --now pairvol-shim pairvol pairvol-witness || true; systemctl reset-failed;"
-        "systemctl stop 'pairvol-paths.*' || true; rm -f /etc/udev/rules.d/*-pairvol.rules;"
+        "systemctl stop 'pairvol-paths.*' 'pairvol-shim-port@*' || true; rm -f /etc/udev/rules.d/*-pairvol.rules;"
         "rm -rf /etc/pairvol /etc/systemd/system/pairvol*.d /var/lib/pairvol /var/lib/pairvol-witness;"
         "systemctl daemon-reload"
     )

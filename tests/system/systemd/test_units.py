@@ -23,6 +23,7 @@ from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import RESERVE_6, SYNCHRONIZE_CACHE, TEST_UNIT_READY, read_cdb, write_cdb
 from tests.support.loop_device import AttachLoop
 from tests.support.managed_sites import ManagedSite
+from tests.support.other_user import connecting_as
 from tests.support.quorum_sites import quorum_sites, send
 from tests.support.shims import GOOD
 from tests.system.systemd.machine import SOURCE, TIMEOUT_SECONDS, USER, Machine
@@ -445,6 +446,26 @@ async def test_shim_waits_for_the_array_and_relays_with_chap(machine: Machine, p
     assert machine.show(SHIM, "NRestarts") == "0"
     await assert_data(shim_port, CHAP, write=True)
     await assert_data(port, CHAP)
+
+
+async def test_shim_without_a_rule_serves_only_root_and_keeps_its_port_while_it_is_down(machine, port):
+    configure(machine, port)
+    shim_port = free_port()
+    add_drop_in(machine, SHIM, f"[Service]\nEnvironment=LISTEN=127.0.0.1:{shim_port} ARRAY=127.0.0.1:{port}")
+    machine.run(f"systemctl start {ARRAY}; systemctl start {SHIM}")
+    await assert_data(shim_port, write=True)
+    for each in port, shim_port:
+        with connecting_as(), pytest.raises(LoginRefused):
+            await assert_data(each)
+
+    machine.run(f"systemctl stop {SHIM}")
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection(("127.0.0.1", shim_port))
+    for is_shared in False, True:
+        with pytest.raises(OSError, match="Address already in use"):
+            socket.create_server(("127.0.0.1", shim_port), reuse_port=is_shared)
+    machine.run(f"systemctl start {SHIM}; systemctl restart {SHIM}")
+    await assert_data(shim_port)
 
 
 async def test_printed_shim_command_starts_the_service_and_only_a_valid_new_token_restarts_it(
