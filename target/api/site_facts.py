@@ -313,7 +313,7 @@ class FileSystemFacts(Message, frozen=True):
     total_bytes: int
     free_bytes: int
     unallocated_bytes: int = 0
-    """The space that hosts' writes can still take: holes and, once space is low, blocks that are copied on write."""
+    """The space that hosts' writes can still take: holes and, if those fit on a full disk, blocks copied on write."""
     has_state_directory: bool = False
     snapshot_volumes: tuple[str, ...] = ()
     """The volumes whose snapshots have their side files here."""

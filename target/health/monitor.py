@@ -152,7 +152,8 @@ def measure_file_systems(
         found[status.st_dev] = replace(facts, has_state_directory=True) if is_directory else facts
         if not is_directory and path not in read_only_files:
             needs[status.st_dev] += status.st_size - count_allocated_bytes(status)
-            if facts.free_bytes < facts.total_bytes * LOW_SPACE_RATIO:  # only then, because it reads all extents
+            # Read the extents only if they decide the warning, because a thin file can have millions.
+            if needs[status.st_dev] <= facts.free_bytes < facts.total_bytes * LOW_SPACE_RATIO:
                 needs[status.st_dev] += count_overwrite_bytes(path)
 
     for volume, path in side_files:

@@ -54,3 +54,11 @@ def test_copy_on_write_file_system_causes_a_warning(volume: Path, monkeypatch: p
     monkeypatch.setattr(overwrite_space, "read_file_system_type", lambda descriptor: magic)
     fill_beside(volume)
     assert list_kinds(volume) == [Kind.LOW_SPACE]
+
+
+def test_extents_are_not_read_if_the_holes_cause_the_warning(volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With millions of them, the measurement would time out, and health would omit the file system."""
+    monkeypatch.setattr(overwrite_space, "count_shared_bytes", lambda *_: pytest.fail("the extents were read"))
+    os.truncate(volume, 16 * MIB)
+    fill_beside(volume)
+    assert list_kinds(volume) == [Kind.LOW_SPACE]
