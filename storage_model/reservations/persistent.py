@@ -128,7 +128,7 @@ class PersistentReservation(Stored, frozen=True):
     ``holder`` is None if there is no reservation or if its type is all registrants. A ``holder`` without a
     ``reservation_type`` holds an active/active pair by SCSI-2 RESERVE; there are then no registrations.
 
-    ``generation`` is PRGENERATION. ``aptpl`` is True if the state must survive a power loss.
+    ``generation`` is PRGENERATION. ``aptpl`` is the APTPL bit of the latest registration, which is reported as PTPL_A.
     """
 
     registrations: RecordMap[ITNexus, Registration] = required({})
@@ -312,8 +312,12 @@ class PersistentReservation(Stored, frozen=True):
 
     def clear(self, nexus: ITNexus, key: int) -> ReservationChange | None:
         """Execute the CLEAR service action: remove the reservation and all registrations (SPC-4 5.13.11.2.7)."""
-        if not self.is_registered_with(nexus, key):
-            return None
+        return self.clear_unchecked(nexus) if self.is_registered_with(nexus, key) else None
+
+    def clear_unchecked(self, nexus: ITNexus) -> ReservationChange:
+        """Execute CLEAR for ``nexus``, which need not be registered. A SCSI-2 reservation stays."""
+        if not self.registrations:
+            return ReservationChange(self)
         attentions = _unit_attentions(self.registrations, nexus, AscAscq.RESERVATIONS_PREEMPTED)
         return ReservationChange(
             self._next_generation(registrations={}, reservation_type=None, holder=None), attentions

@@ -37,6 +37,9 @@ _TARGET_PORT_BYTE = 18
 _MOVE_TRANSPORT_ID_BYTE = 24
 _FIRST_TRANSPORT_ID_BYTE = 28
 
+ADMINISTRATOR_NEXUS = ITNexus("", bytes(6), 0)
+"""The sender of an administrator's CLEAR, which needs no key. No host can log in without an initiator name."""
+
 
 class Scsi2Action(IntEnum):
     """Pseudo service actions for the SCSI-2 reservations of an active/active pair, which SPC-4 does not define."""
@@ -90,6 +93,8 @@ class PrOutRequest(Stored, frozen=True):
         """
         if isinstance(self.service_action, Scsi2Action):
             return self._apply_scsi2, 0
+        if self.service_action is _Action.CLEAR and self.nexus == ADMINISTRATOR_NEXUS:
+            return lambda state: state.clear_unchecked(self.requester), 0
 
         data = self.parameter_list
         length = len(self.parameter_list)

@@ -24,7 +24,17 @@ from target.management.commands import (
     volume_facts,
     witness,
 )
-from target.management.commands.volume import accept, add, add_stores, added_space, grow, move, pairing, remove
+from target.management.commands.volume import (
+    accept,
+    add,
+    add_stores,
+    added_space,
+    grow,
+    move,
+    pairing,
+    remove,
+    reservations,
+)
 from target.management.commands.volume import set as volume_set
 from target.management.execution import context
 from target.management.execution.context import CommandHandler, Handlers, Intent, Operation, Step
@@ -53,6 +63,7 @@ _MODULES = (
     pairs,
     reattach,
     remove,
+    reservations,
     volume_set,
     move,
     restore,

@@ -88,10 +88,12 @@ class Site(IscsiArray):
     def restart(self) -> None:
         """Kill the array if it is running, and start it from its files with the same URLs. Does not await the peer.
 
+        A local volume loses its persistent reservations unless they have APTPL.
         Raises UserError, VolumeError or OSError if the array cannot start.
         """
         self.kill()
         self.thread.run(self._start())
+        self.thread.run(self._testbed.lose_volatile_reservations())
 
     def power_cut(self, seed: int | None = None) -> NoReturn:
         """Raise UserError, because the loss of unflushed writes cannot be simulated for a replicated volume."""

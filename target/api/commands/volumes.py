@@ -158,6 +158,19 @@ class VolumeFlattenResult(Message, frozen=True):
     zeroed: str = ""
 
 
+class UnreserveRequest(Request, frozen=True):
+    """``name`` is a volume or a group."""
+
+    name: str
+
+
+class UnreserveResult(Message, frozen=True):
+    """``volumes`` are those of the volume or group ``name`` that had registrations."""
+
+    name: str
+    volumes: tuple[str, ...]
+
+
 class VolumeRemoveRequest(Request, frozen=True):
     name: str
     erase: bool = False
@@ -206,5 +219,6 @@ VOLUME_ADD = CommandSpec("volume add", VolumeAddRequest, VolumeResult)
 VOLUME_SET = CommandSpec("volume set", VolumeSetRequest, VolumeResult)
 VOLUME_GROW = CommandSpec("volume grow", VolumeGrowRequest, VolumeGrowResult)
 VOLUME_FLATTEN = CommandSpec("volume flatten", VolumeFlattenRequest, VolumeFlattenResult)
+VOLUME_UNRESERVE = CommandSpec("volume unreserve", UnreserveRequest, UnreserveResult)
 VOLUME_REMOVE = CommandSpec("volume remove", VolumeRemoveRequest, VolumeRemoveResult)
 VOLUME_LIST = CommandSpec("volume list", VolumeListRequest, VolumeListResult, is_read_only=True)

@@ -27,7 +27,9 @@ from target.api.commands.volumes import (
     VOLUME_LIST,
     VOLUME_REMOVE,
     VOLUME_SET,
+    VOLUME_UNRESERVE,
     ListedVolume,
+    UnreserveResult,
     VolumeAddRequest,
     VolumeFlattenResult,
     VolumeGrowResult,
@@ -347,13 +349,18 @@ def _format_grown(result: VolumeGrowResult) -> str:
     )
 
 
-def _add_flatten_arguments(parser: argparse.ArgumentParser) -> None:
+def _add_name_argument(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the volume or group")
 
 
 def _format_flattened(result: VolumeFlattenResult) -> str:
     zeroed = f"; zeros have replaced {result.zeroed}" if result.zeroed else ""
     return f"{result.name} depends on no recovery point: {format_bytes(result.copied_bytes)} copied{zeroed}"
+
+
+def _format_cleared(result: UnreserveResult) -> str:
+    lines = [f"volume {name}: its registrations and its reservation are cleared" for name in result.volumes]
+    return join_lines(lines) if lines else f"{result.name} has no registrations"
 
 
 def _add_move_arguments(parser: argparse.ArgumentParser) -> None:
@@ -439,7 +446,7 @@ COMMANDS = [
         VOLUME_FLATTEN,
         "copy the data that a promoted volume still reads from its recovery point",
         _format_flattened,
-        _add_flatten_arguments,
+        _add_name_argument,
     ),
     array_command(
         VOLUME_MOVE,
@@ -466,6 +473,12 @@ COMMANDS = [
         lambda args: ActivateRequest(tuple(args.volumes)),
         run_at_portal=run_with_cdbs(VOLUME_ACTIVATE, activate, _format_activated),  # for a scratch gateway
         sites=SiteRule.CHOSEN,
+    ),
+    array_command(
+        VOLUME_UNRESERVE,
+        "clear the persistent reservation and all registered keys, at both sites",
+        _format_cleared,
+        _add_name_argument,
     ),
     array_command(VOLUME_REMOVE, "remove a volume, at both sites", _format_removed, _add_remove_arguments),
 ]

@@ -237,13 +237,11 @@ class Testbed:
     ) -> None:
         """Bring the logical units into their state after a power on (SAM-5 6.3.1)."""
         await wait_closed(connections)
+        await self.lose_volatile_reservations()
+
         # An LU with a coordinator shares its state with a peer or with other Ceph gateways, and is skipped.
         for unit in [unit for unit in self.array.units.values() if unit.coordinator is None]:
             await self.array.server.task_management.reset(unit, AscAscq.POWER_ON_OCCURRED)
-
-            # Persistent reservations survive only with APTPL, and their generation restarts in any case.
-            kept = unit.reservation.persistent
-            unit.reservation.apply(replace(kept, generation=0) if kept.aptpl else PersistentReservation())
 
             try:
                 # A SANITIZE or FORMAT UNIT continues, so the blocks that it has already erased must stay erased.
@@ -254,6 +252,19 @@ class Testbed:
                     await unit.volume.flush()
             except VolumeError as error:
                 log.error("LUN %d: %s: the backing store failed: %s", unit.lun, reason, error)
+
+    async def lose_volatile_reservations(self) -> None:
+        """Drop the persistent reservations without APTPL, as SPC-4 5.13.5 says, although the array would keep them.
+
+        The generation restarts in any case. An LU that shares its reservations with another array is skipped.
+        """
+        for unit in [unit for unit in self.array.units.values() if unit.coordinator is None]:
+            async with unit.aptpl.lock:
+                kept = unit.reservation.persistent
+                try:
+                    await unit.aptpl.apply(replace(kept, generation=0) if kept.aptpl else PersistentReservation())
+                except VolumeError as error:
+                    log.error("LUN %d: cannot drop the reservations without APTPL: %s", unit.lun, error)
 
     async def _power_on_after(self, seconds: float) -> None:
         await asyncio.sleep(seconds)

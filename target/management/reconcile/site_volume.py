@@ -298,7 +298,7 @@ class SiteVolume:
         if hosts := [host for host in self.list_reserving_hosts() if host not in dead_hosts]:
             raise UserError(
                 f"volume {self.name} is reserved or registered by {', '.join(hosts)}",
-                fix="release the reservation and unregister those hosts first",
+                fix="release the reservation and unregister those hosts first, or see pairvol volume unreserve",
             )
 
     async def detach_pair(self, pending: Pending | None, group: str) -> None:

@@ -1,4 +1,4 @@
-"""The reservation conflict check of a logical unit, and the persistence of its reservations (APTPL). [C]"""
+"""The reservation conflict check of a logical unit, and the persistence of its reservations. [C]"""
 
 import logging
 from asyncio import Lock
@@ -130,7 +130,8 @@ class Aptpl:
     """The lock and the durable store for the reservation of one logical unit.
 
     Every read-modify-write of the reservation, including SCSI-2 RESERVE, must hold ``lock``. Without a store, APTPL is
-    unsupported and a request that sets it is rejected (SPC-4 6.16.3).
+    unsupported and a request that sets it is rejected (SPC-4 6.16.3). With one, the state is persisted even without
+    APTPL, unlike in SPC-4 5.13.5. fence_mpath never sets the bit, and a restart must not readmit a fenced host.
     """
 
     def __init__(self, reservation: Reservation, store: ReservationStore | None = None) -> None:
@@ -143,13 +144,13 @@ class Aptpl:
         return self.store is not None
 
     async def apply(self, state: PersistentReservation) -> None:
-        """Persist ``state`` if APTPL requires it, then make it current. The caller holds ``lock``.
+        """Persist ``state``, then make it current. The caller holds ``lock``.
 
         Raises ``MediumFailure``, in which case the old state remains current.
         """
         old = self._reservation.persistent
-        if self.store is not None and (old.aptpl or state.aptpl) and not _is_same_record(old, state):
-            await self.store.save(state if state.aptpl else None)
+        if self.store is not None and not _is_same_record(old, state):
+            await self.store.save(state if state.registrations or state.aptpl else None)
         self._reservation.apply(state)
 
 

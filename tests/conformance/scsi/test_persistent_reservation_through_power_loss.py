@@ -1,4 +1,4 @@
-"""APTPL (SPC-4 5.13.5, 6.16.3): which reservation state is persisted, and that it is durable before GOOD."""
+"""APTPL (SPC-4 5.13.5, 6.16.3): the reservation state is durable before GOOD, with or without the bit."""
 
 import asyncio
 
@@ -61,25 +61,28 @@ async def test_aptpl_persists_registrations_and_reservation(pr, store, action):
     assert (await pr.read(2)).hex(" ") == "00 08 1d c1 ea 01 00 00"  # PTPL_C, PTPL_A
 
 
-async def test_nothing_is_persisted_without_aptpl(pr, store):
+async def test_state_is_persisted_without_aptpl_too(pr, store):
+    """A deviation from SPC-4, for fence_mpath. PTPL_A still reports the bit, as table 207 defines it."""
     await pr.register(NEXUS_A)
     await pr.reserve(WE)
-    assert store.saves == 0
+    assert store.persisted.holder == NEXUS_A and not store.persisted.aptpl
     assert (await pr.read(2)).hex(" ") == "00 08 1d c0 ea 01 00 00"
+    await pr.out(CLEAR, NEXUS_A)
+    assert store.persisted is None
 
 
 async def test_aptpl_bit_of_the_last_registration_applies(pr, store):
     """SPC-4 6.16.3: only the service actions that register evaluate the APTPL bit."""
     await pr.out(REGISTER, NEXUS_A, KEY_A, aptpl=True)
     await pr.out(RESERVE, NEXUS_A, kind=WE)
-    assert store.persisted is not None
+    assert store.persisted.aptpl
     await pr.out(REGISTER, NEXUS_B, KEY_B, aptpl=False)
-    assert store.persisted is None
+    assert not store.persisted.aptpl
     await pr.out(RELEASE, NEXUS_A, kind=WE, aptpl=True)
-    assert store.persisted is None
+    assert not store.persisted.aptpl
     await pr.reserve(WE)
     assert await pr.move(NEXUS_A, NEXUS_C, aptpl=True) is GOOD
-    assert store.persisted is not None and store.persisted.holder == NEXUS_C
+    assert store.persisted.aptpl and store.persisted.holder == NEXUS_C
 
 
 async def test_aptpl_covers_earlier_registrations_and_later_changes(pr, store):

@@ -9,7 +9,7 @@ from initiator_shim.initiator.transport import DEFAULT_ISID, IscsiSession
 from initiator_shim.named_commands import build_command
 from storage_model.reservations.persistent import ReservationType
 from storage_model.standards.iscsi_pdu import DataOutPdu, R2TPdu, ScsiCommandPdu, ScsiResponsePdu
-from storage_model.standards.scsi_cdb import PrOutAction
+from storage_model.standards.scsi_cdb import PrInAction, PrOutAction
 from storage_model.standards.scsi_persistent_reservation import (
     BasicParameters,
     FullStatus,
@@ -20,7 +20,7 @@ from storage_model.standards.scsi_persistent_reservation import (
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.support.array_process import HOST, ArrayProcess, running_array
-from tests.support.cdbs import TEST_UNIT_READY, pr_out_cdb, read_cdb, write_cdb
+from tests.support.cdbs import TEST_UNIT_READY, pr_in_cdb, pr_out_cdb, read_cdb, write_cdb
 from tests.support.client_tools import SUITES, run_suite
 from tests.support.raw_initiator import RawInitiator
 
@@ -80,7 +80,7 @@ async def write(session: IscsiSession, data: bytes = b"w" * BLOCK) -> int:
 
 
 @pytest.mark.parametrize("aptpl", [True, False])
-async def test_reservation_survives_sigkill_only_with_aptpl(tmp_path: Path, aptpl: bool) -> None:
+async def test_reservation_survives_sigkill_with_and_without_aptpl(tmp_path: Path, aptpl: bool) -> None:
     """The restarted array must enforce the reservation from its first command."""
     arguments = ("--portal", "127.0.0.1:0", "--state-dir", str(tmp_path / "state"), "--volume", "64MiB,name=data0")
     array = await ArrayProcess(tmp_path, *arguments).start()
@@ -94,16 +94,16 @@ async def test_reservation_survives_sigkill_only_with_aptpl(tmp_path: Path, aptp
         await array.process.kill()
     async with running_array(tmp_path, *arguments, name="again") as array:
         other = await array.connect(OTHER, OTHER_ISID)
-        assert await write(other) == (ScsiStatus.RESERVATION_CONFLICT if aptpl else 0)
+        assert await write(other) == ScsiStatus.RESERVATION_CONFLICT
         generation, descriptors = await full_status(other)
         assert generation == 0
         holder = await array.connect()
         expected = FullStatus(
             0xA, TransportId(HOST, DEFAULT_ISID), 1, holder=True, type_code=ReservationType.EXCLUSIVE_ACCESS
         )
-        assert descriptors == ([expected] if aptpl else [])
-        if not aptpl:
-            return
+        assert descriptors == [expected]
+        capabilities = await holder.execute(0, pr_in_cdb(PrInAction.REPORT_CAPABILITIES, 8), b"", 8)
+        assert (capabilities.data_in[2] & 1, capabilities.data_in[3] & 1) == (1, aptpl)  # PTPL_C, PTPL_A
         assert await write(holder) == 0
         # The same host with a new ISID is a different I_T nexus, and the log explains this.
         changed = await array.connect(isid=OTHER_ISID)
@@ -177,7 +177,9 @@ async def test_preempt_and_abort_aborts_a_write_that_waits_for_data(tmp_path: Pa
         wanted = await victim.expect(R2TPdu)
         assert await out(winner, PrOutAction.PREEMPT_AND_ABORT, BasicParameters(0xB, 0xA).encode()) == 0
         victim.send(DataOutPdu(itt=itt, ttt=wanted.ttt, data=b"l" * BLOCK))
-        victim.command(ScsiCommandPdu(cdb=bytes(16)))  # completes after the Data-Out has been processed
+        aborted = await victim.expect(ScsiResponsePdu)
+        assert (aborted.itt, aborted.status) == (itt, ScsiStatus.TASK_ABORTED)
+        victim.command(ScsiCommandPdu(cdb=bytes(16)))
         response = await victim.expect(ScsiResponsePdu)
         assert response.itt != itt and decode_sense(bytes(response.data[2:])).asc_ascq == 0x2A05
         assert bytes((await winner.execute(0, read_cdb(0), data_in_length=BLOCK)).data_in) == b"k" * BLOCK

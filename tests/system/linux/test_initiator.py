@@ -108,8 +108,8 @@ async def test_persistent_reservations(guest: Guest, array: LinuxArray) -> None:
     await guest.run("reservation.sh", WHERE)
 
 
-async def test_aptpl_reservation_survives_a_restart(guest: Guest, array: LinuxArray) -> None:
-    """sg_persist with APTPL: the reservation holds after a kill -9 of the array"""
+async def test_reservation_survives_a_restart(guest: Guest, array: LinuxArray) -> None:
+    """sg_persist without APTPL: the reservation holds after a kill -9 of the array"""
     step = await guest.start("reservation_kept.sh", WHERE)
     await step.announces("reserved")
     await array.kill()

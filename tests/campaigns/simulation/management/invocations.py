@@ -174,7 +174,7 @@ NOT_INTERRUPTED = {
     **dict.fromkeys(("pair takeover", "volume accept", "site replace", "site remove", "site revoke"), _NEEDS_FAULT),
     **dict.fromkeys(("pair throttle", "site reconnect", "config reload", "fault", "job cancel"), _NOT_STORED),
     "host reattach": "each site acts alone, and health advises a repetition at a site that has missed it",
-    "volume verify": "it changes no configuration",
+    **dict.fromkeys(("volume verify", "volume unreserve"), "it changes no configuration"),
     "volume activate": "it needs Ceph",
 }
 """The changing commands that have no invocation, each with the reason."""

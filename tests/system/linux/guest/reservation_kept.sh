@@ -1,4 +1,4 @@
-# Registrations with APTPL (SPC-4 §5.13.5) and the reservation must survive a kill -9 of the array.
+# The registrations and the reservation must survive a kill -9 of the array, even without APTPL.
 . "$PAIRVOL_GUEST/lib.sh"
 login one
 login two
@@ -6,7 +6,7 @@ first=$(disk_of one 0)
 second=$(disk_of two 0)
 write_block() { dd if=/dev/zero of="$1" bs=4096 count=1 oflag=direct status=none; }
 
-sg_persist --out --register --param-aptpl --param-sark=0xaaa "$first"
+sg_persist --out --register --param-sark=0xaaa "$first"
 sg_persist --out --reserve --param-rk=0xaaa --prout-type=5 "$first"
 announce reserved
 hear_order
