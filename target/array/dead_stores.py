@@ -118,6 +118,8 @@ class DeadStores:
                 backed.map_file.unflushed.clear_lost()  # a mark counts only once its write has succeeded
             if volume.side_files is not None:
                 volume.side_files.on_reopened(dead)
+            if volume.foreign_writes is not None and store in dead:
+                volume.foreign_writes.restart()
             log.warning("volume %s: reopened %s; I/O continues", volume.name, dead[0].path)
             if check is not None:
                 check.start()

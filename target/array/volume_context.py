@@ -12,6 +12,7 @@ from target.runtime.background_tasks import BackgroundTasks
 from target.runtime.pacer import Pacer
 from target.scsi.device_server import DeviceServer
 from target.snapshots.array_snapshots import ArraySnapshots
+from target.volumes.file_events import FileEvents
 
 if TYPE_CHECKING:
     from target.replication.replica.replica import Replica
@@ -32,3 +33,4 @@ class VolumeContext:
     free_space: Callable[[int], None]
     """Frees space on the full file system with this device ID. Blocks, in the thread of the failed write."""
     on_pair_changed: Callable[[Replica], None]
+    file_events: FileEvents

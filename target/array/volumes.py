@@ -53,6 +53,7 @@ from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.state.metadata_store import ServedFile
 from target.volumes.content_samples import ContentRecord
+from target.volumes.file_events import FileEvents
 from target.volumes.file_volume import FileVolume
 from target.volumes.path_errors import CephUnreachable
 from target.volumes.shutdown import close_volumes
@@ -118,6 +119,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             tasks,
             free_space,
             on_pair_changed,
+            FileEvents(),
         )
 
     def __getitem__(self, name: str) -> ServedVolume:
@@ -577,6 +579,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         for volume in self.values():  # only now, because a stalled disk may have kept the pairs from stopping
             if volume.pair is not None:
                 volume.pair.close()
+        await self._context.file_events.close()
         return closed == self.keys()
 
     # Rollback of the state directory

@@ -81,6 +81,7 @@ class BlockingIo:
         except OSError as error:
             raise to_volume_error(error, self._file.path, writes=True, offset_bytes=offset_bytes + done) from error
         finally:
+            self._file.changed_at = monotonic()
             if self._file.on_changed is not None:
                 self._file.note_change(offset_bytes, len(data))
 

@@ -236,7 +236,11 @@ def probe_file(
             )
         return "", size_bytes
 
-    descriptor = open_descriptor(path, create=False, read_only=read_only, is_exclusive=not is_served)
+    # The array that serves the file would take a writable descriptor for that of a foreign writer.
+    can_skip_writing = is_served and os.access(path, os.W_OK, effective_ids=True)
+    descriptor = open_descriptor(
+        path, create=False, read_only=read_only or can_skip_writing, is_exclusive=not is_served
+    )
     try:
         size_bytes = lock_and_size(
             descriptor, path, size_bytes, block_length, create=False, read_only=read_only, should_lock=not is_served

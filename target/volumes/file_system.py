@@ -231,6 +231,11 @@ def is_on_memory_fs(descriptor: int) -> bool:
     return in_memory and not stat.S_ISBLK(os.fstat(descriptor).st_mode)
 
 
+def is_on_local_fs(descriptor: int) -> bool:
+    """Return whether the file is on one of the common file systems that only this kernel can change."""
+    return read_file_system_type(descriptor) in _LOCAL_MAGICS
+
+
 def read_file_system_type(descriptor: int) -> int | None:
     """Return the magic number of the file system (statfs(2)), or None if fstatfs fails."""
     status = (ctypes.c_long * (_STATFS_BYTES // ctypes.sizeof(ctypes.c_long)))()
@@ -244,7 +249,7 @@ def is_open_for_writing(descriptor: int) -> bool:
 
     The kernel refuses a read lease in that case (fcntl(2)). Only the file's owner and root can request one.
     """
-    if read_file_system_type(descriptor) not in _LOCAL_MAGICS:
+    if not is_on_local_fs(descriptor):
         return False
     try:
         fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)  # a broken lease would send SIGIO, which kills

@@ -243,7 +243,10 @@ class FileVolume(Volume):
             raise UserError(f"volume file {self.path}: its file system or device is gone", fix="see pairvol health")
 
         extend = partial(extend_file, self.file.descriptor, self.path, self.file.size_bytes, size_bytes)
-        await self._workers.run(partial(extend, is_thin=self._is_thin, read_only=self.read_only))
+        try:
+            await self._workers.run(partial(extend, is_thin=self._is_thin, read_only=self.read_only))
+        finally:
+            self.file.changed_at = monotonic()
 
         self.unflushed.require_flush()
         with suppress(VolumeError):  # later flushes report lost writes too

@@ -188,7 +188,7 @@ class InlineIo:
         except OSError:
             return False
         finally:
-            ended = monotonic()
+            self._file.changed_at = ended = monotonic()
             if ended - started > _STALL_SECONDS:
                 self._record_stall(ended, switches)
 

@@ -6,6 +6,7 @@ import stat
 from collections.abc import Callable, Hashable
 from contextlib import suppress
 from pathlib import Path
+from time import monotonic
 
 from target.volumes.file_opening import file_size
 from target.volumes.file_system import FileExtents, PageCache
@@ -50,6 +51,8 @@ class OpenFile:
         """
         self.on_changed: Callable[[int, int], None] | None = None
         """Set only while a deleted file is being rescued. Writers test it first, which saves them a Python call."""
+        self.changed_at = monotonic()
+        """When the array's last change of the file ended. Every writer sets it, because a later mtime is foreign."""
 
     def note_change(self, offset_bytes: int, length_bytes: int) -> None:
         """Report a change that has ended, even with an error, to :attr:`on_changed`. Thread-safe."""
@@ -61,6 +64,7 @@ class OpenFile:
         self.real_path = successor.real_path
         self.inode = successor.inode
         self.disk_id = successor.disk_id
+        self.changed_at = successor.changed_at
         self.extents = FileExtents(self.descriptor, self._block_length)
         self.cache = PageCache(self.descriptor)  # a query of the released handle has turned the old one off
 
@@ -94,4 +98,5 @@ class OpenFile:
     def erase_now(self) -> None:
         """Durably discard the data of a regular file, which must then be closed. Blocks; raises OSError."""
         os.ftruncate(self.descriptor, 0)
+        self.changed_at = monotonic()
         os.fsync(self.descriptor)

@@ -71,6 +71,7 @@ class ThreadedIo:
             try:
                 work()
             finally:
+                self._file.changed_at = monotonic()
                 if self._file.on_changed is not None:
                     self._file.note_change(offset_bytes, length_bytes)
                 self.durable_writes.discard(work)  # here, because the thread outlasts an aborted command
@@ -121,6 +122,7 @@ class ThreadedIo:
         try:
             work()
         finally:
+            self._file.changed_at = monotonic()
             if self._file.on_changed is not None:
                 self._file.note_change(offset_bytes, length_bytes)
             del self.changing_since[work]

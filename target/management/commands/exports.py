@@ -178,7 +178,7 @@ def _check_not_suspect(context: Context, records: Sequence[SnapshotRecord]) -> N
         commands = " and ".join(format_command("pairvol volume accept {} --same-data", each) for each in volumes)
         raise UserError(
             f"snapshot {records[0].name} may have wrong data, because {suspicion}",
-            fix=f"if nothing has changed the data while the array was stopped, run at {context.site}: {commands}",
+            fix=f"if no other program has changed the data, run at {context.site}: {commands}",
         )
 
 

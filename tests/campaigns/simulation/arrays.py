@@ -27,6 +27,7 @@ from storage_model.process import host_name, tcp
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.backends import Backend, BackingStore
+from target.array.served_volume import ServedVolume
 from target.array.storage import Storage
 from target.array.verify_schedule import VerifySchedule
 from target.configuration.config import ArrayConfig
@@ -129,6 +130,7 @@ def substituted(random: Random) -> Iterator[None]:
         (HealthMonitor, "start", lambda self: None),  # its thread would measure the real file system
         (VerifySchedule, "start", lambda self: None),  # it needs the health facts
         (EventHistory, "open", lambda self, state_dir, site: None),  # its files would be real
+        (ServedVolume, "_watch_writers", lambda self: None),  # inotify and mtimes follow the real time
         (GroupCommit, "enqueue", _without_merging),
         (uuid, "uuid4", lambda: uuid.UUID(int=random.getrandbits(128))),
         (secrets, "token_bytes", random.randbytes),

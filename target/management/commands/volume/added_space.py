@@ -9,7 +9,7 @@ The whole space is read, because samples would either miss data, or ask about ev
 import asyncio
 import os
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
 from typing import Annotated
 
@@ -138,11 +138,12 @@ async def _opening(context: Context, space: AddedSpace) -> AsyncIterator[Volume]
             return
 
         # The served object must not count these writes among those of the volume.
-        whole = await access_store(store.path, lambda: open_device(store), discard=FileVolume.close_now)
-        try:
-            yield whole
-        finally:
-            await access_store(store.path, whole.close_now, CHANGE_TIMEOUT_SECONDS)
+        with nullcontext() if volume.foreign_writes is None else volume.foreign_writes.paused():
+            whole = await access_store(store.path, lambda: open_device(store), discard=FileVolume.close_now)
+            try:
+                yield whole
+            finally:
+                await access_store(store.path, whole.close_now, CHANGE_TIMEOUT_SECONDS)
     except (VolumeError, OSError) as error:
         problem = f"volume {space.name} has not grown, because its added space at {context.site} has failed"
         raise UserError(f"{problem}: {UserError.of(error).problem}", fix="check the store") from None

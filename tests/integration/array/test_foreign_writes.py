@@ -1,0 +1,154 @@
+"""Another program's write to a served store is noticed at once, and its harmless look-alikes cost nothing."""
+
+import asyncio
+import os
+import subprocess
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from target.array import store_stamps
+from target.array.array import Array
+from target.testing.harness.waiting import wait_until
+from target.volumes.file_opening import probe_file
+from tests.support import handoff_loop
+from tests.support.loop_device import AttachLoop
+from tests.support.snapshot_array import FILE, NEW, OLD, SIZE_BYTES, running
+
+DD = "dd if=/dev/urandom of=$0 bs=512 seek=1033 count=1 conv=notrunc status=none"
+"""It writes a block that is not sampled."""
+MTIME_TICK_SECONDS = 0.02
+
+
+async def shell(script: str, path: Path) -> None:
+    await asyncio.to_thread(subprocess.run, ["sh", "-ec", script, path], check=True)
+
+
+async def settle(array: Array) -> None:
+    """Let the array examine all that has happened, and the kernel's clock for mtimes advance."""
+    watch = array.volumes["v"].foreign_writes
+    await wait_until(lambda: watch._watch_number is not None, what="the watch")
+    await watch.check()
+    await asyncio.sleep(MTIME_TICK_SECONDS)
+
+
+@asynccontextmanager
+async def with_snapshot(tmp_path: Path, volume: str = FILE) -> AsyncIterator[Array]:
+    async with running(tmp_path, volume) as array:
+        await array.units[0].volume.write(0, OLD)
+        await array.volumes["v"].flush_and_stamp(should_flush=True)
+        await array.snapshots.create(["v"], "v", "s")
+        await array.units[0].volume.write(len(OLD), NEW)
+        await settle(array)
+        yield array
+
+
+def is_suspect(array: Array) -> bool:
+    return array.snapshots.table.list_records()[0].is_suspect
+
+
+@pytest.mark.parametrize(
+    "script",
+    [DD, "truncate -s 512K $0", "head -c 1M /dev/urandom >$0.new; cp -p $0.new $0", "fallocate -p -o 512K -l 4K $0"],
+)
+async def test_foreign_write_makes_the_snapshots_suspect_and_ends_the_backup_history(
+    tmp_path: Path, script: str
+) -> None:
+    async with with_snapshot(tmp_path) as array:
+        await shell(script, tmp_path / "v.img")
+        await wait_until(lambda: is_suspect(array), what="the suspicion")
+        assert array.volumes["v"].content.record.was_emptied
+
+
+async def test_foreign_write_to_a_device_is_noticed(tmp_path: Path, attach_loop: AttachLoop) -> None:
+    device = attach_loop()
+    async with with_snapshot(tmp_path, f'[[volumes]]\nname = "v"\nfile="{device}"\n') as array:
+        await shell(": <>$0", device)
+        await settle(array)
+        assert not is_suspect(array)
+        await shell(DD, device)
+        await wait_until(lambda: is_suspect(array), what="the suspicion")
+
+
+async def test_writer_that_keeps_the_file_open_is_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with with_snapshot(tmp_path) as array:
+        with (tmp_path / "v.img").open("r+b") as file:
+            os.pwrite(file.fileno(), b"edit", SIZE_BYTES // 2 + 4096)
+            monkeypatch.setattr(store_stamps, "STAMP_INTERVAL_SECONDS", 0.02)
+            array.volumes.stamps.start()
+            await wait_until(lambda: is_suspect(array), what="the suspicion")
+
+
+async def test_writer_that_keeps_the_file_open_is_noticed_at_the_stop(tmp_path: Path) -> None:
+    async with with_snapshot(tmp_path):
+        descriptor = os.open(tmp_path / "v.img", os.O_WRONLY)
+        os.pwrite(descriptor, b"edit", SIZE_BYTES // 2 + 4096)
+    os.close(descriptor)
+    async with running(tmp_path) as array:
+        assert is_suspect(array)
+
+
+@pytest.mark.parametrize("is_busy", [False, True], ids=["idle", "busy"])
+async def test_harmless_programs_raise_no_suspicion(
+    tmp_path: Path, is_busy: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def change_in_every_way() -> None:
+        volume = array.units[0].volume
+        while is_busy:
+            await volume.write(0, NEW)
+            await volume.write(0, NEW, fua=True)
+            await volume.write(0, bytes(SIZE_BYTES))
+            await volume.write_atomic(0, OLD)
+            await volume.write_zeros(0, 4096)
+            await volume.unmap(0, 8192)
+
+    reopen = ": <>$0"  # as a defragmenter does, and qemu-img before it finds the lock
+    async with with_snapshot(tmp_path) as array:
+        host = asyncio.create_task(change_in_every_way())
+        for script in ("touch $0", "touch -d tomorrow $0", "chmod 640 $0", "cat $0 >/dev/null", "cp -a $0 $0.copy"):
+            await shell(f"{script}; {reopen}", tmp_path / "v.img")
+            await settle(array)
+            await shell(reopen, tmp_path / "v.img")
+            await settle(array)
+        host.cancel()
+        await asyncio.gather(host, return_exceptions=True)
+    async with running(tmp_path) as array:
+        assert not is_suspect(array) and "has changed its store" not in caplog.text
+
+
+@pytest.mark.parametrize("change", ["write", "write_now", "fua", "atomic", "unmap", "grow"])
+def test_last_change_of_the_array_is_not_foreign(tmp_path: Path, change: str) -> None:
+    handoff_loop.run(lambda _: change_and_check(tmp_path, change))
+
+
+async def change_and_check(tmp_path: Path, change: str) -> None:
+    async with with_snapshot(tmp_path) as array:
+        store = array.volumes["v"].store
+        match change:
+            case "write":
+                await store.write(SIZE_BYTES // 2, bytes(SIZE_BYTES // 2))
+            case "write_now":
+                assert store.write_now([(SIZE_BYTES // 2, bytes(4096))])
+            case "fua":
+                await store.write_through(SIZE_BYTES // 2, NEW)
+            case "atomic":
+                await store.write_atomic(SIZE_BYTES // 2, NEW)
+            case "unmap":
+                await store.unmap(SIZE_BYTES // 2, 4096)
+            case "grow":
+                await store.grow(2 * SIZE_BYTES)
+        await settle(array)
+        assert not is_suspect(array)
+
+
+async def test_config_check_is_not_taken_for_a_writer(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO")
+    async with with_snapshot(tmp_path) as array:
+        probe_file(tmp_path / "v.img", None, 512, read_only=False, is_thin=True, is_served=True)
+        await settle(array)
+        assert "opened its store for writing" not in caplog.text
+        await shell(": <>$0", tmp_path / "v.img")
+        await settle(array)
+        assert "opened its store for writing" in caplog.text
