@@ -122,12 +122,16 @@ class SideFile:
         self._unflushed_bits: dict[int, int] = {}  # by sector; those of a failed store remain
         self._data_counts: Counter[int] = Counter()  # by sector
         self._store_count = 0  # in flight
-        self._shortage = ""  # the error of a store that has lacked space, until no store is in flight
+        self._failure: VolumeError | None = None  # that of a store, until no store is in flight
         self._lock = Lock()  # held while a sector of the bitmap or of the entries is updated
 
     def __contains__(self, region: int) -> bool:
         """Return True if the region is stored."""
         return region in self.regions
+
+    def is_volatile(self, region: int) -> bool:
+        index, bit = divmod(region, _REGIONS_PER_SECTOR)
+        return bool(self._volatile_bits.get(index, 0) >> bit & 1)
 
     def region_bytes(self, region: int) -> int:
         """Return the length of a region. Only the last one can be short."""
@@ -184,31 +188,31 @@ class SideFile:
 
     @contextmanager
     def _storing(self) -> Iterator[None]:
-        """Count a store as in flight. If it lacks space, give up the writes that its flush has lost.
+        """Count a store as in flight. If it fails, give up the writes that its flush has lost.
 
         NFS reports a quota only at the flush. All later flushes would fail until those regions are stored again, which
-        may never happen after a copy ahead. The loss must remain known to the other stores in flight, which then lack
-        space too, and for good if it can include volatile regions.
+        may never happen after a copy ahead. The loss must remain known to the other stores in flight, which then fail
+        for the same reason. The loss of a volatile region shows as a wrong checksum.
         """
-        if self._shortage and self.file.has_lost_writes:
-            raise SpaceExhausted(self._shortage)
+        if self._failure is not None and self.file.has_lost_writes:
+            raise type(self._failure)(str(self._failure))
 
         self._store_count += 1
         try:
             yield
         except SpaceExhausted as error:
-            self._shortage = str(error)
+            self._failure = error
             raise
         except MediumFailure as error:
-            if self._shortage:
-                raise SpaceExhausted(self._shortage) from error
+            if isinstance(self._failure, SpaceExhausted):
+                raise SpaceExhausted(str(self._failure)) from error
+            self._failure = MediumFailure(str(error))
             raise
         finally:
             self._store_count -= 1
-            if self._shortage and not self._store_count:
-                self._shortage = ""
-                if not self._volatile_bits:
-                    self.file.clear_lost_writes()
+            if self._failure is not None and not self._store_count:
+                self._failure = None
+                self.file.clear_lost_writes()
 
     async def _commit(self, entries: Mapping[int, tuple[int, int]]) -> None:
         """Durably set the bits of the regions whose ``entries`` and data have been flushed."""

@@ -63,7 +63,9 @@ class SimulatedSideFiles:
         return file
 
     async def open(self, number: int) -> "SimulatedSideFile":
-        return self._storage.files[self._volume, number]
+        file = self._storage.files[self._volume, number]
+        file.reopen()
+        return file
 
     async def delete(self, number: int) -> None:
         if (self._volume, number) in self._storage.files:
@@ -90,6 +92,23 @@ class SimulatedSideFile(Volume):
         self._live = bytearray(data)
         self._unflushed: list[tuple[int, int, bytes]] = []
         self._count = 0
+        self._has_lost_writes = False
+
+    @property
+    def has_lost_writes(self) -> bool:
+        return self._has_lost_writes
+
+    def clear_lost_writes(self) -> bool:
+        """Evict the lost data from the cache, as ``FileVolume`` does."""
+        had_lost_writes, self._has_lost_writes = self._has_lost_writes, False
+        self._live = self.durable.copy()
+        for _, offset, data in self._unflushed:
+            self._live[offset : offset + len(data)] = data
+        return had_lost_writes
+
+    def reopen(self) -> None:
+        """Forget the lost writes, of which a new process does not know."""
+        self._has_lost_writes = False
 
     async def read(self, offset_bytes: int, length_bytes: int) -> bytes:
         if length_bytes > SECTOR_BYTES:  # the sectors with metadata are in the cache
@@ -112,7 +131,10 @@ class SimulatedSideFile(Volume):
         except MediumFailure:
             self.durable = self.sample(self._storage.disk.random)  # as in Linux, the cache keeps the lost data
             self._unflushed.clear()
+            self._has_lost_writes = True
             raise
+        if self._has_lost_writes:  # as in ``FileVolume``
+            raise MediumFailure("simulated: unflushed writes were lost")
         self._storage.disk.stepped()
         while self._unflushed and self._unflushed[0][0] <= last:
             _, offset, data = self._unflushed.pop(0)

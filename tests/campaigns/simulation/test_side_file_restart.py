@@ -29,6 +29,7 @@ async def test_cached_bit_becomes_durable_although_the_first_start_could_not_flu
     with patch.object(file, "sample", return_value=file.durable), pytest.raises(MediumFailure):
         await failed.load()
     storage.error_rate = 0.0
+    file.reopen()
     await restarted.load()
 
     file.lose_cache()

@@ -10,9 +10,11 @@ from unittest.mock import patch
 import pytest
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.volume import Buffer, SpaceExhausted
+from storage_model.snapshot import SnapshotKind
+from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.file_store import SideFileDirectory
+from target.snapshots.interfaces import SnapshotLost
 from target.snapshots.side_file import SideFile, side_file_bytes
 from target.volumes.file_volume import FileVolume
 from target.volumes.flush_predictor import MIN_CONFIDENCE
@@ -49,6 +51,33 @@ async def test_copy_ahead_over_the_quota_costs_no_snapshot(store: SideFileDirect
 
     await write(20)
     await write(4)
+    assert await volume.chain.read(number, 0, len(OLD)) == OLD
+    await snapshots.detach("v")
+
+
+@pytest.mark.parametrize(("code", "kind"), [(errno.EDQUOT, SpaceExhausted), (errno.EIO, MediumFailure)])
+async def test_failed_flush_during_a_backup_costs_only_the_transfer(
+    store: SideFileDirectory, code: int, kind: type[Exception]
+) -> None:
+    snapshots = ArraySnapshots(FakeCatalog(Power(0)), lambda: 0.0, asyncio.sleep)
+    volume = await snapshots.attach("v", MemoryVolume(len(OLD)), store)
+    await volume.write(0, OLD)
+    number = await snapshots.create(["v"], "v", "s")
+    await volume.write(0, block(1))
+    transfer = await snapshots.create(["v"], "v", "transfer", SnapshotKind.TRANSFER)
+    await volume.write(0, block(2))  # a volatile copy
+
+    def lose_writes(descriptor: int) -> None:
+        os.pwrite(descriptor, bytes(REGION_BYTES), 2 * REGION_BYTES)
+        raise OSError(code, os.strerror(code))
+
+    with patch.object(os, "fdatasync", lose_writes), pytest.raises(kind):
+        await volume.write(10 * REGION_BYTES, block(3))
+    await volume.write(20 * REGION_BYTES, block(3))
+    with pytest.raises(SnapshotLost):
+        await volume.chain.read(transfer, 0, 512)
+
+    await snapshots.delete(transfer)
     assert await volume.chain.read(number, 0, len(OLD)) == OLD
     await snapshots.detach("v")
 

@@ -1,4 +1,4 @@
-"""Snapshots on storage that is full, broken or damaged. The live volume is unaffected, and no wrong data is served."""
+"""Snapshots on storage that is full, broken or damaged. A user's snapshots stay, and no wrong data is served."""
 
 import asyncio
 
@@ -6,8 +6,9 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.snapshot import SnapshotKind
 from storage_model.volume import InTransition, MediumFailure, SpaceExhausted, VolumeError
-from target.snapshots.interfaces import SnapshotLost
+from target.snapshots.interfaces import RegionLost
 from target.snapshots.rollback import SnapshotRollback
 from tests.support.fake_disk import FakeDisk, Operation
 from tests.support.snapshot_storage import Bench, FakeSideFiles, Power, block, flip_bit, make_bench
@@ -32,10 +33,33 @@ async def test_full_store_refuses_a_snapshot_and_keeps_the_others(bench: Bench) 
 
 
 @pytest.mark.parametrize("method", ["write", "flush"])
-async def test_failed_side_file_loses_the_snapshots_and_not_the_write(bench: Bench, method: Operation) -> None:
-    bench.store.files[2].fail(method, MediumFailure("bad disk"))
+async def test_failed_side_file_fails_the_write_and_keeps_the_snapshots(bench: Bench, method: Operation) -> None:
+    bench.store.files[2].fail(method, MediumFailure("bad disk", offset_bytes=DATA_AT))
+    with pytest.raises(MediumFailure, match="a copy to a snapshot has failed: bad disk") as failure:
+        await bench.volume.write(REGION_BYTES, block(9))
+    assert failure.value.offset_bytes is None and await bench.disk.read(REGION_BYTES, 512) == block(0)
+    await bench.volume.write(512, block(4))  # its region has been copied
+
+    bench.store.files[2].repair()
     await bench.check_volume_works()
-    assert bench.states == ["invalid", "invalid"] and bench.problem == "a copy failed: bad disk"
+    await bench.start()
+    assert bench.states == ["valid", "valid"] and await bench.read(1, REGION_BYTES) == block(0)
+
+
+async def test_deleting_the_snapshots_of_a_failed_side_file_lets_writes_continue(bench: Bench) -> None:
+    for method in ("read", "write", "flush"):
+        bench.store.files[2].fail(method)
+    for number in (1, 2):
+        await bench.snapshots.delete(number)
+    await bench.check_volume_works()
+
+
+async def fail_only_image(bench: Bench) -> None:
+    """Replace the snapshots with a resync image, whose side file fails."""
+    for number in (1, 2):
+        await bench.snapshots.delete(number)
+    number = await bench.snapshots.create(["v"], "v", "image", SnapshotKind.RESYNC)
+    bench.store.files[number].fail("write", MediumFailure("bad disk"))
 
 
 async def test_unavailable_volume_fails_the_write_and_keeps_the_snapshots(bench: Bench) -> None:
@@ -48,18 +72,18 @@ async def test_unavailable_volume_fails_the_write_and_keeps_the_snapshots(bench:
 
 @pytest.mark.parametrize("broken", ["catalog", "store"])
 async def test_loss_is_durable_if_either_the_catalog_or_the_store_works(bench: Bench, broken: str) -> None:
-    bench.store.files[2].fail("write", MediumFailure("bad disk"))
+    await fail_only_image(bench)
     bench.catalog.is_broken = broken == "catalog"
     bench.store.can_delete = broken != "store"
     await bench.check_volume_works()
     bench.catalog.is_broken = False
     await bench.start()
-    assert bench.states == ["invalid", "invalid"]
+    assert bench.states == ["invalid"]
 
 
 async def test_write_fails_while_the_loss_cannot_be_recorded(bench: Bench) -> None:
-    """After a restart, the snapshots would be served with the new data."""
-    bench.store.files[2].fail("write", MediumFailure("bad disk"))
+    """After a restart, the image would be served with the new data."""
+    await fail_only_image(bench)
     bench.catalog.is_broken = True
     bench.store.can_delete = False
     for _ in range(2):
@@ -69,16 +93,21 @@ async def test_write_fails_while_the_loss_cannot_be_recorded(bench: Bench) -> No
     bench.catalog.is_broken = False
     await bench.check_volume_works()
     await bench.start()
-    assert bench.states == ["invalid", "invalid"]
+    assert bench.states == ["invalid"]
 
 
 @pytest.mark.parametrize("offset_bytes", [ENTRIES_AT, ENTRIES_AT + 4, DATA_AT + 600], ids=["kind", "checksum", "data"])
-async def test_damaged_region_is_not_served_and_newer_snapshots_remain(bench: Bench, offset_bytes: int) -> None:
+async def test_damaged_region_is_not_served_and_the_rest_remains(bench: Bench, offset_bytes: int) -> None:
     await flip_bit(bench.store.files[1], offset_bytes)
-    with pytest.raises(SnapshotLost):
+    with pytest.raises(RegionLost):
         await bench.read(1)
     await bench.check_volume_works()
-    assert bench.states == ["invalid", "valid"] and await bench.read(2) == block(2)
+    assert bench.states == ["valid", "valid"] and list_lost(bench) == [[(0, REGION_BYTES)], []]
+    assert await bench.read(1, REGION_BYTES) == block(0) and await bench.read(2) == block(2)
+
+
+def list_lost(bench: Bench) -> list[list[tuple[int, int]]]:
+    return [list(each.lost) for each in bench.snapshots.table.list_records()]
 
 
 async def test_snapshot_survives_transient_read_error(bench: Bench) -> None:
@@ -88,10 +117,12 @@ async def test_snapshot_survives_transient_read_error(bench: Bench) -> None:
     assert bench.states == ["valid", "valid"] and await bench.read(1) == block(1)
 
 
-async def test_damaged_snapshot_is_not_restored(bench: Bench) -> None:
+async def test_restore_that_finds_damage_changes_nothing(bench: Bench) -> None:
     await flip_bit(bench.store.files[1], DATA_AT)
-    with pytest.raises(UserError, match="snapshot 1 of volume v is invalid: a side file is damaged"):
+    before = await bench.disk.read(0, 512)
+    with pytest.raises(UserError, match="snapshot 1 has turned out to be damaged"):
         await SnapshotRollback(bench.snapshots).run(1)
+    assert bench.states == ["valid", "valid"] and await bench.disk.read(0, 512) == before
     await bench.check_volume_works()
 
 
@@ -99,7 +130,10 @@ async def test_damage_is_not_merged_into_an_older_snapshot(bench: Bench) -> None
     await bench.check_volume_works()
     await flip_bit(bench.store.files[2], ENTRIES_AT + 8)
     await bench.snapshots.delete(2)
-    assert bench.states == ["invalid"] and not bench.store.files
+    await bench.start()
+    assert list_lost(bench) == [[(REGION_BYTES, 2 * REGION_BYTES)]] and await bench.read(1) == block(1)
+    with pytest.raises(RegionLost):
+        await bench.read(1, REGION_BYTES)
 
 
 @pytest.mark.parametrize("damage", ["bitmap", "truncated", "missing", "swapped"])
