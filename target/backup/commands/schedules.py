@@ -18,6 +18,7 @@ from target.api.schedule_status import ScheduleKind
 from target.array.snapshot_operations import check_consistent
 from target.backup.data_path.transport import VaultClient
 from target.backup.lookup import check_backup_name, connect, explain_no_backup, is_own_vault, require_vault
+from target.backup.model.policy import MAX_HOLDS
 from target.backup.model.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
 from target.backup.model.requests import (
     BACKUP_ADD,
@@ -214,16 +215,14 @@ async def run_backup(context: Context, request: BackupRequest) -> RecoveryPoint:
     """Add a recovery point at the primary site now, and wait for it. The transfer holds no lock."""
     job = _find_job(context, request.name)
     link = context.array.peer
-    if context.is_dry_run:  # the transfer would fail without the vault, which both sites must reach
-        with job.connect() as vault:
-            await vault.call(LIST, ListRequest(job.name))
+    hold = await _plan_hold(context, job)
 
     if job.status.is_active or link is None or link.rpc is None:
-        await context.present(await context.run(_plan_run, request))
+        await context.present(await context.run(_plan_run, request) + hold)
         return await _wait_for_point(context, job)
 
     # The connected peer may be the primary site. Its transfer can take any time.
-    await context.present(await context.peer.run(_plan_run, request))
+    await context.present(await context.peer.run(_plan_run, request) + hold)
     peer = replace(context.peer, timeout_seconds=None)
     line = f"{peer.site} is backing up {job.name}; pairvol health shows the progress"
     point = await report_while(context, peer.run(_run, request), lambda: line)
@@ -231,6 +230,24 @@ async def run_backup(context: Context, request: BackupRequest) -> RecoveryPoint:
         await job.refresh_damage()
         context.scheduler.update()
     return point
+
+
+async def _plan_hold(context: Context, job: BackupJob) -> Plan:
+    """Return the loss if the vault cannot hold another manual point. A dry run raises UserError without the vault."""
+    try:
+        with job.connect() as vault:
+            inventory = await vault.call(LIST, ListRequest(job.name))
+    except UserError:
+        if context.is_dry_run:  # the transfer would fail too, because both sites must reach the vault
+            raise
+        return Plan()  # the transfer reports it, also to health
+    if inventory.can_hold_manual:
+        return Plan()
+    text = (
+        f"the new point can expire like a scheduled one, because {inventory.site} holds {MAX_HOLDS} manual points of"
+        f" {job.name} already (pairvol backup release ends a hold there)"
+    )
+    return Plan(losses=(Loss(LossKind.SNAPSHOTS, job.name, text),))
 
 
 def _find_job(context: Context, name: str) -> BackupJob:

@@ -34,6 +34,7 @@ from target.catalog.retention import (
 DEFAULT_HOLD_SECONDS = 30 * DAY_SECONDS
 MAX_HOLDS = 64
 """The most points of one backup that have each kind of hold."""
+_MANUAL = "held as a manual point"
 MAX_KEPT_POINTS = MAX_RETAINED_SNAPSHOTS + MAX_YOUNG + 2 * YOUNG_SLOTS + 5 * MAX_HOLDS
 """The most points of one backup that are kept while none is damaged."""
 
@@ -175,6 +176,12 @@ class Policy(Stored, frozen=True):
             explained.append(replace(point, kept=text, kept_until=until, unresolved=unresolved.get(point.id, ())))
         return explained
 
+    def can_hold_manual(self, points: Sequence[RecoveryPoint], rules: Rules) -> bool:
+        """Return False if a manual point after ``points`` would get no hold, because ``MAX_HOLDS`` others have one."""
+        readable = _list_readable(points)
+        holds = self._list_holds(readable, _list_steady_times(readable), rules.hold_seconds)
+        return sum(reason.text == _MANUAL for _, reason in holds) < MAX_HOLDS
+
     def _is_unresolved(self, end: End) -> bool:
         return end.is_unresolved and end.branch not in self.resolved
 
@@ -195,7 +202,7 @@ class Policy(Stored, frozen=True):
             if point.point in self.held:
                 yield position, Reason("held by the administrator", None)
             if point.provenance.is_manual and point.point not in self.released:
-                manual[position] = Reason("held as a manual point", steady[position] + hold_seconds)
+                manual[position] = Reason(_MANUAL, steady[position] + hold_seconds)
 
         unresolved, resolved = self._find_end_holds(points, steady, hold_seconds)
 

@@ -166,6 +166,8 @@ class Inventory(Message, frozen=True):
 
     No point has their writes.
     """
+    can_hold_manual: bool = True
+    """False if a new manual point of the requested name would get no hold."""
 
     @property
     def has_outlived_promotion(self) -> bool:

@@ -161,8 +161,15 @@ class Vault:
         transfer = self._backups[name].transfer if name in self._backups else None
         sending_site = transfer.request.site if transfer else None
         points = tuple(self.list_points_of(name))
-        promoted = self._list_promoted(name)
-        return Inventory(self._site, self._clock(), points, self.find_interval(name), sending_site, promoted=promoted)
+        return Inventory(
+            self._site,
+            self._clock(),
+            points,
+            self.find_interval(name),
+            sending_site,
+            promoted=self._list_promoted(name),
+            can_hold_manual=self.get_policy(name).can_hold_manual(points, self.rules),
+        )
 
     def find_interval(self, name: str) -> int:
         """Return the seconds after which a successor to the newest point of ``name`` is expected, or 0."""

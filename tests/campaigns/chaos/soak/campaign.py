@@ -184,7 +184,7 @@ class Soak:
         """Restore a new recovery point, and check that it is of one instant after the start of its backup."""
         volume, group, restored = self._random.choice(_RESTORES)
         acknowledged = {writer: writer.update() for writer in self._writers if writer.volume == volume}
-        await self._repeat(site, f"backup run {group}")
+        await self._repeat(site, f"backup run {group} --accept snapshots:{group}")
         await self._repeat(site, f"backup restore {group} latest --as restored")
         image = await self._installation.find_file(site, restored)
         for writer, last in acknowledged.items():

@@ -26,5 +26,22 @@ async def hold_up_to_the_limit(world: World) -> None:
     assert await list_points(world, "log") == before
 
 
+async def run_beyond_the_limit(world: World) -> None:
+    await back_up(world, "log")
+    with patch("target.backup.model.policy.MAX_HOLDS", 1):
+        await world.must("backup run log")
+        *_, held = before = await list_points(world, "log")
+        await expect_loss(world, "backup run log", "can expire like a scheduled one")
+        assert await list_points(world, "log") == before
+
+        await world.must(f"backup release log {held} --force", VAULT)
+        await world.must("backup run log")
+        await world.must("backup run log --accept snapshots:log")
+
+
+def test_manual_point_without_a_hold_needs_a_confirmation(simulate: Callable[[Scenario], None]) -> None:
+    simulate(run_beyond_the_limit)
+
+
 def test_point_is_held_until_its_release_and_holds_are_limited(simulate: Callable[[Scenario], None]) -> None:
     simulate(hold_up_to_the_limit)
