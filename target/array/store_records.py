@@ -26,6 +26,11 @@ class StoreRecords:
         if (path := self.own_file) is not None and isinstance(store := self._backend.store, FileVolume):
             await self._storage.closed_volumes.stamp(self._backend.volume_id, path, store.file.inode)
 
+    async def settle_mtimes(self) -> None:
+        """Let the second pass of a copy with rsync notice the writes so far."""
+        if self.own_file is not None:
+            await self._storage.closed_volumes.settle(self._backend.volume_id, self.own_file)
+
     async def start_incarnation(self, own_wwid: str = "") -> None:
         """Record in the volume's file that the WWIDs in any backup of the state are obsolete. Raises MediumFailure.
 

@@ -57,5 +57,6 @@ class StoreStamps:
             for volume in list(self._volumes.values()):
                 if volume.foreign_writes is not None and not volume.is_stalled:
                     await volume.foreign_writes.check()  # no event reveals a writer that keeps the store open
+                    await volume.records.settle_mtimes()  # afterwards, because it would hide that writer
                 if volume.is_stamp_due and not volume.is_stalled and self._volumes.get(volume.name) is volume:
                     await asyncio.wait([self._start_stamp(volume, should_flush=True)], timeout=STAMP_INTERVAL_SECONDS)

@@ -4,6 +4,7 @@ import fcntl
 import os
 import pwd
 import stat
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
@@ -25,6 +26,7 @@ class StateDirectory:
     def __init__(self, path: Path) -> None:
         """Create the directory if needed, check it and lock it. Raises UserError with the path and the fix."""
         self.path = path
+        self._opened_at = time.time() - 1  # the clock for mtimes lags
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             with suppress(FileExistsError):
@@ -58,7 +60,7 @@ class StateDirectory:
     def prepare_for_copy(self) -> None:
         """Make rsync notice the last changes. Call this when all files are closed."""
         for pattern in _REWRITTEN_FILES:
-            advance_mtimes(self.path.glob(pattern))
+            advance_mtimes(self.path.glob(pattern), self._opened_at)
 
     def close(self) -> None:
         os.close(self._lock)

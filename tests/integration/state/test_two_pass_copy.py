@@ -11,11 +11,14 @@ import pytest
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from target.api.health_report import Level
+from target.array import store_stamps
 from target.replication.witness.key_file import KeyDatabase
+from target.state import closed_volumes
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import write_cdb
 from tests.support.hand_written_sites import BLOCK
 from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite
+from tests.support.snapshot_array import NEW, OLD, running
 
 
 def copy_like_rsync(source: Path, copy: Path) -> None:
@@ -102,6 +105,30 @@ async def test_deleted_recovery_point_does_not_return(machines: tuple[ManagedSit
 
     assert {each["point"] for each in (await new.manage("backup list", name="db"))["points"]} == {*before} - {deleted}
     assert list_files(new.state / "vault") == list_files(old.state / "vault")
+
+
+async def test_copy_has_a_write_from_long_before_the_stop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store_stamps, "STAMP_INTERVAL_SECONDS", 0.02)
+    monkeypatch.setattr(closed_volumes, "RECENT_SECONDS", -10)  # the stop finds no write recent
+    old, new = tmp_path / "old", tmp_path / "new"
+    old.mkdir()
+    file = old / "v.img"
+    async with running(old) as array:
+        await array.units[0].volume.write(0, OLD)
+        await array.snapshots.create(["v"], "v", "s")
+        copy_like_rsync(old, new)
+        await array.units[0].volume.write(0, NEW)
+        pretend_same_second(old, new)
+
+        files = [file, *old.glob("v.img.snapshots/*")]
+        await wait_until(lambda: not any(each.stat().st_mtime % 1 for each in files), what="the settled mtimes")
+        settled = file.stat().st_mtime_ns
+
+    copy_like_rsync(old, new)
+    assert all((new / each.relative_to(old)).read_bytes() == each.read_bytes() for each in files)
+    assert file.stat().st_mtime_ns == settled  # a first pass from now on needs no second one
+    async with running(old) as array:
+        assert not array.snapshots.table.list_records()[0].is_suspect
 
 
 def test_second_pass_empties_the_log_of_a_witness(tmp_path: Path) -> None:
