@@ -109,10 +109,12 @@ class Array:
 
         groups = all_portal_groups(config.portals, config.portal_groups)
         self.server.port_groups.replace({group.tag: group.access_state for group in groups})
-        self.volumes = ServedVolumes(config, storage, self.server, visible_units, self._publish_pair_status)
+        self.sockets = ListeningSockets(can_wait=should_wait_for_ports and storage.is_durable)
+        self.volumes = ServedVolumes(
+            config, storage, self.server, visible_units, self._publish_pair_status, self.sockets.has_address.is_set
+        )
         self.restores = Restores(self.volumes)
 
-        self.sockets = ListeningSockets(can_wait=should_wait_for_ports and storage.is_durable)
         self.remote = RemoteSites(self.volumes, storage.metadata, self.server, self._execute_call, self.sockets)
         if config.remote_copy is not None:
             self.remote.create_peer(config.remote_copy, secrets.link)

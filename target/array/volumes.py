@@ -68,13 +68,17 @@ if TYPE_CHECKING:
 log = logging.getLogger("pairvol.array")
 
 CLOSE_TIMEOUT_SECONDS = 5.0  # how long a reload waits for the disk of a volume that it removes
+_AWAITING_ADDRESS = UserError(
+    "its store is not opened until the site has a portal or its link address, because it may be running elsewhere",
+    fix="see pairvol health",
+)
 
 
 class ServedVolumes(Mapping[str, ServedVolume]):
     """The volumes whose stores are open, by name. This includes those that a reload is adding or removing.
 
     The object fills ``visible_units``, the LUs of ``server`` by LUN. Each pair calls ``on_pair_changed`` after its
-    state has changed.
+    state has changed. ``has_address`` returns False while the array has neither a portal nor its link address.
     """
 
     def __init__(
@@ -84,7 +88,9 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         server: DeviceServer,
         visible_units: dict[int, LogicalUnit],
         on_pair_changed: Callable[[Replica], None],
+        has_address: Callable[[], bool] = lambda: True,
     ) -> None:
+        self._has_address = has_address
         self.config = config
         """The configuration in effect. After :meth:`start`, it lacks the offline volumes and their pairs."""
         self._groups: tuple[ArrayConfig, OfflineSet, Groups] | None = None
@@ -235,6 +241,13 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             check_none_added(self.offline, offline)
         return offline
 
+    def must_await_address(self, volume: VolumeConfig) -> bool:
+        """Return True if the array may be a copy of one that runs on another machine, and uses the same store.
+
+        A hand-written volume is exempt, because its array may stand by for a floating address.
+        """
+        return volume.is_managed and volume.remote_url is not None and not self._has_address()
+
     def make_store_identity(self, volume: VolumeConfig, config: ArrayConfig) -> StoreIdentity:
         """Return the checks of a store against the records of ``volume``, which is a part of ``config``."""
         return make_store_identity(self._context, volume, config, self._context.storage.metadata.load_known_pairs())
@@ -338,6 +351,9 @@ class ServedVolumes(Mapping[str, ServedVolume]):
                 for volume in (volume for volume in volumes if volume.name not in contradicted):
                     if volume.rbd is not None and volume.ceph_conf in unreachable:
                         failures[volume.name] = unreachable[volume.ceph_conf]
+                        continue
+                    if self.must_await_address(volume):
+                        failures[volume.name] = _AWAITING_ADDRESS
                         continue
                     try:
                         backends[volume] = await open_store(context, volume, config, stored, self.config.volumes)

@@ -4,6 +4,7 @@ import asyncio
 import shlex
 import shutil
 import socket
+from collections.abc import Callable
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -13,8 +14,9 @@ import pytest
 from storage_model.options.address import Address
 from target.api.health_report import Health, Kind, Level
 from target.state.site_files import SiteFiles
-from target.testing.harness.processes import ProcessFailed, free_port
-from tests.support.health_waits import is_healthy, wait_for_health
+from target.testing.harness.processes import ChildProcess, ProcessFailed, free_port
+from target.testing.harness.waiting import wait_until
+from tests.support.health_waits import has_text, is_healthy, wait_for_health
 from tests.support.managed_sites import ManagedSite, ManagedSites
 
 pytestmark = pytest.mark.slow
@@ -27,12 +29,14 @@ def store_former_addresses(site: ManagedSite, *, has_peer_moved: bool = True) ->
     files = SiteFiles(site.state)
     record = files.load_record()
     setup = record.setup
-    assert setup is not None and setup.peer is not None
+    assert setup is not None
 
     def former(address: Address, owner: str = site.site) -> Address:
         return Address(_FORMER_HOSTS[owner], address.port)
 
-    peer = replace(setup.peer, address=former(setup.peer.address, setup.peer.site)) if has_peer_moved else setup.peer
+    peer = setup.peer
+    if peer is not None and has_peer_moved:
+        peer = replace(peer, address=former(peer.address, peer.site))
     setup = replace(setup, portals=(former(setup.portals[0]),), link_address=former(setup.link_address), peer=peer)
     api = record.api and replace(record.api, listen=former(record.api.listen))
     web_address = record.web_address and former(record.web_address)
@@ -98,3 +102,32 @@ async def test_copy_on_another_machine_contacts_neither_the_peer_nor_the_witness
         await wait_for_health(copy, is_isolated, within=30)
         assert "replaced by a new connection" not in sites.paris.log
         await wait_for_health(sites.paris, is_healthy)
+
+
+async def test_copy_on_another_machine_opens_no_export_until_it_has_an_address(
+    tmp_path: Path, require_tool: Callable[[str], str]
+) -> None:
+    port = free_port()
+    requests = tmp_path / "requests"
+    options = "-f", "-i", "127.0.0.1", "-p", str(port), "-P", str(tmp_path / "pid"), "--filter=log"
+    command = [require_tool("nbdkit"), *options, "memory", "1M", f"logfile={requests}"]
+    site = ManagedSite(tmp_path, "berlin")
+    site.init()
+
+    async with AsyncExitStack() as cleanup:
+        cleanup.push_async_callback((await ChildProcess.start("nbdkit", command, tmp_path)).kill)
+        await wait_until((tmp_path / "pid").exists, what="the NBD server")
+        cleanup.push_async_callback((await site.start()).stop)
+        await site.manage("volume add", name="db", nbd=f"nbd://127.0.0.1:{port}", mode="local")
+        await site.stop()
+        store_former_addresses(site)
+        connections = requests.read_text().count(" Connect ")
+
+        await site.start()
+        await site.manage("config reload")
+        await wait_for_health(site, has_text("its store is not opened until the site has a portal"))
+        assert requests.read_text().count(" Connect ") == connections > 0
+
+        await site.manage("site set --portal", addresses=["127.0.0.1"], force=True)
+        await site.manage("site set --link-address", name="berlin", address="127.0.0.1")
+        await wait_for_health(site, is_healthy)
