@@ -145,6 +145,8 @@ def _epoch_cause(before: PairRecord, new: PairEpoch, sites: SiteNames) -> str:
     # swap.
     if new.owner is not None and new.owner != old.owner:
         return "a host won the quorum volume"
+    if old.sole_writer and new.winner == "":
+        return "an administrator lifted the fence; all hosts can write to the group until the next win"
     if new.owner is None and old.owner is not None and not is_handover(old, new):
         return "the owner released the quorum volume"
 

@@ -405,9 +405,8 @@ def _split_epoch(base: PairEpoch, record: PairRecord, request: PairRequest) -> P
 def _release_epoch(base: PairEpoch, record: PairRecord, request: PairRequest) -> PairEpoch:
     committed = record.committed
     if request.lifts_fence:
-        is_armed = committed.should_arm or record.state is PairState.PSUS
-        if committed.owner is not None and not is_armed:
-            raise PairRefused(Refusal.OWNED, committed.owner)  # its cluster is running, and needs the fence
+        if record.has_active_owner:
+            raise PairRefused(Refusal.OWNED, committed.sole_writer)  # its cluster is running, and needs the fence
         return replace(base, owner=None, winner=None if base.winner is None else "")
 
     if not committed.is_owned_by(request.serial, request.claim):

@@ -212,6 +212,7 @@ class PairStatus:
     - ``has_write_fence``: the volume is a quorum disk, and both arrays let only its latest winner write to its group.
     - ``stale_lun_sessions``: the number of sessions that still know the LUN by its previous WWID. Their commands are
       rejected until an operator reattaches their hosts.
+    - ``winner``: the only host that may write to the volume, or "" if all may. It is not encoded.
     - ``is_name_shared``: the pair's name also selects other pairs. It is not encoded; see :func:`mark_shared_names`.
     """
 
@@ -255,6 +256,7 @@ class PairStatus:
     peer_site: str = ""
     image: ImageStatus | None = None
     reported_work: WorkBytes | None = None
+    winner: str = ""
     is_name_shared: bool = False
 
     @property
@@ -441,4 +443,4 @@ def _decode_image(fields: Mapping[str, Any]) -> ImageStatus:
 
 _CONVERTED_FIELDS = frozenset(
     "role state fence flags verify arbiter host_service protection owner unreadable mismatches".split()
-) | {"site", "peer_site", "image", "reported_work", "is_name_shared", *_MORE_FLAGS}
+) | {"site", "peer_site", "image", "reported_work", "winner", "is_name_shared", *_MORE_FLAGS}

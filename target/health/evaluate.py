@@ -213,6 +213,7 @@ def _summarize_volume(view: VolumeView) -> VolumeHealth:
         owner_site="" if status.owner is None else status.sites.of(status.owner_serial),
         last_verify=volume.verification.last,
         epoch=max(status.epoch, 0 if view.remote is None else view.remote.epoch),
+        winner=status.winner,
     )
 
 

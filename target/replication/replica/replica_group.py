@@ -120,6 +120,8 @@ class ReplicaGroup(dict[str, Replica]):
 
         self.changes = ChangeSignal()
         """Notified after a change of a record, of a pair's connection, or of the set of replicas."""
+        self.has_sole_quorum_disk = False
+        """True if the group has exactly one active/passive quorum disk, whose winner then fences all its volumes."""
         self.winner = ""
         """The initiator name of the only host that may write to the group's volumes, or "" if all hosts may."""
         self.is_partitioned = False
@@ -149,7 +151,8 @@ class ReplicaGroup(dict[str, Replica]):
         """
         disks = {name: each for name, each in self.items() if each.identity.is_won_by_claim}
         winners = {name: each.record.find_sole_writer(each.identity.serial) for name, each in disks.items()}
-        self.winner = next(iter(winners.values())) if len(winners) == 1 else ""
+        self.has_sole_quorum_disk = len(winners) == 1
+        self.winner = next(iter(winners.values())) if self.has_sole_quorum_disk else ""
         for name, replica in self.items():
             replica.unit.set_winner(winners.get(name, self.winner))
 

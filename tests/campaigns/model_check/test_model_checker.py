@@ -85,7 +85,7 @@ def test_active_active_io_during_link_loss_has_no_violation() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["renewal", "swap-primary", "stop-claim-primary", "forced"])
+@pytest.mark.parametrize("name", ["renewal", "swap-primary", "stop-claim-primary", "forced", "loser-in-flight"])
 def test_small_scope_with_automatic_failover_is_explored_to_the_end(name: str) -> None:
     outcome = run_search(SCOPES[f"failover-{name}"], Limits(audits=2))
     assert outcome.violation is None, describe_outcome(outcome)
@@ -102,7 +102,8 @@ QUICK_MUTANTS = frozenset(
     "renewal-ignored last-mark-missing promise-broken promises-forgotten read-then-put swap-through-copy "
     "unsaved-promise loser-keeps-the-wwid forgery-counts retired-while-connected failover-by-halves "
     "witness-forgets arbitrates-before-tiebreak renewal-unconfirmed release-awaits-peer late-renewal-withdraws "
-    "claim-moves-one-pair winner-needs-peer".split()
+    "claim-moves-one-pair winner-needs-peer data-not-fenced loser-not-drained release-lifts-fence "
+    "takeover-lifts-fence handover-lifts-fence restart-lifts-fence".split()
 )
 """The mutants with a tiebreak that are caught quickly. ``scripts/verify explore --variants`` checks the others too."""
 

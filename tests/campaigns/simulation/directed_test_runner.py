@@ -11,7 +11,7 @@ import pytest
 
 from target.testing.harness.processes import ROOT
 from tests.campaigns.simulation.mutant import DirectedTest, Mutant
-from tests.campaigns.simulation.mutants import MUTANTS
+from tests.campaigns.simulation.mutants import ALL_MUTANTS
 
 # The unit tests need neither the other plugins nor the fork server of tests/conftest.py, which are slow to start.
 _PYTEST_OPTIONS = (
@@ -59,7 +59,7 @@ class _MutantPlugin:
 
 
 def main(name: str) -> None:
-    mutant = MUTANTS[name]
+    mutant = ALL_MUTANTS[name]
     test = mutant.caught_by
     assert isinstance(test, DirectedTest), f"{name} has no directed test"
 

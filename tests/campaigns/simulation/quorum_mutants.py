@@ -14,7 +14,9 @@ from target.scsi.local_unit import LocalUnit
 from tests.campaigns.chaos.quorum.nodes import QUORUM_LUN
 from tests.campaigns.simulation.active_active_mutants import named_without_asking
 from tests.campaigns.simulation.invariants import Invariant
-from tests.campaigns.simulation.mutant import Method, Mutant, Search
+from tests.campaigns.simulation.mutant import DirectedTest, Method, Mutant, Search
+
+_FENCE_TESTS = "tests/integration/replication/test_write_fence.py"
 
 
 def _not_confirmed(original: Method) -> Method:
@@ -56,10 +58,19 @@ QUORUM_MUTANTS = {
     ),
     "paced-reserve-wins-back": Mutant(
         (QuorumOwner, "_limit_to_winner", lambda original: lambda self, request, claimant: request),
-        caught_by=Search(Invariant.WINNER_ALONE),
+        caught_by=DirectedTest(
+            _FENCE_TESTS,
+            "test_paced_renewal_does_not_win_the_disk_back_from_another_host",
+            "old.quorum.send(PACED_RESERVE_6).status is CONFLICT",
+        ),
     ),
     "win-awaits-no-writes": Mutant(
-        (ReplicaGroup, "_list_undrained", lambda original: lambda self: []), caught_by=Search(Invariant.WINNER_ALONE)
+        (ReplicaGroup, "_list_undrained", lambda original: lambda self: []),
+        caught_by=DirectedTest(
+            _FENCE_TESTS,
+            "test_win_waits_for_the_write_that_the_former_owner_has_in_flight",
+            "pytest.raises(TimeoutError)",
+        ),
     ),
     "paced-owner-overdue-too-early": Mutant(
         (Arming, "_become_overdue", _overdue_after_half), caught_by=Search(Invariant.UNDISTURBED_OWNER)

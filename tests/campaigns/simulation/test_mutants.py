@@ -1,6 +1,6 @@
 """The mutants of the simulators for replication, the quorum disk and backups. Only the expected check catches each."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import cache
 from itertools import islice
@@ -29,8 +29,8 @@ MAX_RUNS = 200
 MAX_SEED = 1_000_000
 
 
-def list_names(kind: type[Search | DirectedTest]) -> list[str]:
-    return [name for name, mutant in MUTANTS.items() if isinstance(mutant.caught_by, kind)]
+def list_names(kind: type[Search | DirectedTest], mutants: Mapping[str, Mutant] = MUTANTS) -> list[str]:
+    return [name for name, mutant in mutants.items() if isinstance(mutant.caught_by, kind)]
 
 
 def get_search(mutant: Mutant) -> Search:
@@ -73,7 +73,7 @@ def test_replication_mutant_violates_its_invariant(name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", QUORUM_MUTANTS)
+@pytest.mark.parametrize("name", list_names(Search, QUORUM_MUTANTS))
 def test_quorum_mutant_violates_its_invariant(name: str) -> None:
     mutant = QUORUM_MUTANTS[name]
     check_caught(mutant, run_quorum_seed, select_seeds(mutant, draw_quorum_features))
@@ -86,7 +86,7 @@ def test_backup_mutant_violates_its_invariant(name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", list_names(DirectedTest))
+@pytest.mark.parametrize("name", list_names(DirectedTest, ALL_MUTANTS))
 async def test_mutant_fails_the_assertion_of_its_directed_test(name: str) -> None:
     status, output, errors = await run_module("tests.campaigns.simulation.directed_test_runner", name)
     assert status == 0, output + errors

@@ -221,3 +221,12 @@ async def test_hand_written_group_is_fenced_but_a_pair_outside_it_is_not(tmp_pat
         statuses = [await send(sites.host_a, write_cdb(0, 1), BLOCK, lun) for lun in (DATA, DATA + 1)]
         assert statuses == [CONFLICT, GOOD]
         assert await send(sites.host_b, write_cdb(0, 1), BLOCK, DATA) == GOOD
+        assert (await sites.arrays.a.status(QUORUM)).has_write_fence
+
+
+async def test_group_with_two_quorum_disks_reports_that_its_data_is_not_fenced(tmp_path: Path) -> None:
+    pairs = PairSpec("data0", group="g"), PairSpec("quorum1", quorum=True, group="g")
+    async with cluster(tmp_path, *pairs, group="g") as sites:
+        assert (await sites.host_b.execute(QUORUM, RESERVE_6)).status == GOOD
+        assert [await send(sites.host_a, write_cdb(0, 1), BLOCK, lun) for lun in (QUORUM, DATA)] == [CONFLICT, GOOD]
+        assert not (await sites.arrays.a.status(QUORUM)).has_write_fence
