@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from storage_model.pair.agreement import leader_serial
+from storage_model.pair.extents import Extents, merge_extents
 from storage_model.pair.record import MIRRORED_STATES, PairRecord, PairSettings
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState, Side
 from storage_model.pair.tiebreak import is_failover_ready, is_p_vol_arbiter, registers_to_win
@@ -121,7 +122,7 @@ class ReadMode(Enum):
     must confirm the read, as in CONFIRM.
     """
     CONFIRM = auto()
-    """Read the local volume, then have the peer confirm that it has not taken over (as in Raft's ReadIndex)."""
+    """Read the local volume, then have the peer confirm that it has not continued alone (as in Raft's ReadIndex)."""
     FETCH = auto()
     """Fetch out-of-sync regions from the S-VOL first: a P-VOL that is the target of a copy."""
     FORWARD = auto()
@@ -151,6 +152,14 @@ class ReplicaState:
     """
     may_use_leases: bool
     """True if either array may serve reads under a lease. The peer may have committed a change that is in doubt."""
+    confirms_reads: bool
+    """True if a read is valid only once it is known that the peer has not continued alone."""
+    withheld: Extents
+    """The mismatches that hosts must not read from this S-VOL, because the P-VOL has other data there."""
+
+    def is_withheld(self, offset_bytes: int, length_bytes: int) -> bool:
+        """Return True if a byte range overlaps :attr:`withheld`."""
+        return any(start < offset_bytes + length_bytes and offset_bytes < end for start, end in self.withheld)
 
 
 def compute_replica_state(
@@ -160,12 +169,13 @@ def compute_replica_state(
     has_lost_writes: bool = False,
     has_group_disk_fault: bool = False,
     is_unchecked: bool = False,
+    reported_mismatches: Extents = (),
 ) -> ReplicaState:
     """Return the state of the replica at the array ``identity.serial``.
 
     The keyword arguments are the inputs that are not stored: whether the local volume currently reports lost writes,
     whether the disk of any P-VOL in the consistency group has failed, and whether a reopened store is being checked.
-    The first two affect only the read mode.
+    The first two affect only the read mode. ``reported_mismatches`` are the peer's, which may not be saved here yet.
     """
     serial = identity.serial
     role = record.committed.role_at(serial)
@@ -186,6 +196,8 @@ def compute_replica_state(
         # The peer may have taken over unnoticed, so it must confirm each read. That is unnecessary if the peer cannot
         # take over: during a lease, or if this array wins by default.
         read = ReadMode.LEASE if (may_lease or wins_by_default) and not has_lost_writes else ReadMode.CONFIRM
+    elif role is PairRole.S_VOL and record.state is PairState.PAIR:
+        read = ReadMode.CONFIRM  # at a fence level, the P-VOL suspends the pair without waiting for this array
     elif identity.is_active_active and role is PairRole.S_VOL:
         read = ReadMode.FORWARD  # outside PAIR, the S-VOL may lack data
     elif role is PairRole.P_VOL and is_copy_target(record, role):
@@ -195,6 +207,9 @@ def compute_replica_state(
         has_unrecorded_loss = has_lost_writes and record.state is PairState.PAIR
         is_at_risk = record.prepared is not None or has_group_disk_fault or has_unrecorded_loss or not is_usable
         read = ReadMode.RECHECK if is_at_risk else ReadMode.LOCAL
+
+    # An operator who has opened a split S-VOL to hosts expects it to differ from the P-VOL.
+    withholds = role is PairRole.S_VOL and not record.is_s_vol_open
 
     return ReplicaState(
         role=role,
@@ -207,6 +222,8 @@ def compute_replica_state(
         is_leader=leader_serial(record.committed, (serial, identity.peer_serial)) == serial,
         wins_by_default=wins_by_default,
         may_use_leases=settings.uses_leases or (prepared_settings is not None and prepared_settings.uses_leases),
+        confirms_reads=read in (ReadMode.LEASE, ReadMode.CONFIRM),
+        withheld=merge_extents([*record.mismatches, *reported_mismatches]) if withholds else (),
     )
 
 

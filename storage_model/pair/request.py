@@ -68,6 +68,8 @@ class PairRequest(Stored, frozen=True):
     """The resync images that a TAKEOVER restores. The array that takes over fills them in."""
     should_arm: bool = False
     """True for the CREATE of a quorum disk that arms itself, and for the SPLIT that arms it but keeps it in PAIR."""
+    s_vol_readable: bool = False
+    """True if a SPLIT lets hosts read the S-VOL. With ``force``, it also changes that for a pair that is split."""
 
     @property
     def is_automatic(self) -> bool:
@@ -143,7 +145,8 @@ def next_epoch(
 
     # The transition table gives the requester's new role and state, or refuses the verb.
     role = committed.role_at(request.serial)
-    outcome = TRANSITIONS[(role, record.state), request.verb]
+    is_split_again = changes_split_access(record, request)
+    outcome = (role, record.state) if is_split_again else TRANSITIONS[(role, record.state), request.verb]
     if isinstance(outcome, Refusal):
         raise PairRefused(outcome)
     new_role, new_state = outcome
@@ -399,7 +402,17 @@ def _split_epoch(base: PairEpoch, record: PairRecord, request: PairRequest) -> P
     if _p_vol_lacks_data(record):
         # After a split, the P-VOL could no longer fetch the regions that it lacks.
         raise PairRefused(Refusal.COPYING)
-    return replace(base, s_vol_writable=request.s_vol_writable)
+    return replace(base, s_vol_writable=request.s_vol_writable, s_vol_readable=request.s_vol_readable)
+
+
+def changes_split_access(record: PairRecord, request: PairRequest) -> bool:
+    """Return True if ``request`` only allows or forbids reads of an S-VOL that is already split."""
+    committed = record.committed
+    if request.verb is not PairVerb.SPLIT or not request.force or record.state is not PairState.PSUS:
+        return False
+    if committed.s_vol_writable or request.s_vol_writable or record.pending_restore is not None:
+        return False
+    return request.s_vol_readable != committed.s_vol_readable
 
 
 def _release_epoch(base: PairEpoch, record: PairRecord, request: PairRequest) -> PairEpoch:
@@ -456,6 +469,7 @@ def _resync_epoch(
         is_half_copied=is_half_copied,
         # The resync ends the effects of a split, a takeover and the replacement of an array.
         s_vol_writable=False,
+        s_vol_readable=False,
         superseded="",
         is_restored=False,
         has_new_wwid=False,
@@ -710,7 +724,7 @@ def _is_skipped(record: PairRecord, request: PairRequest) -> bool:
     refusal = TRANSITIONS[(role, state), request.verb]
     match request.verb:
         case PairVerb.SPLIT:
-            return refusal is Refusal.ALREADY_SUSPENDED
+            return refusal is Refusal.ALREADY_SUSPENDED and not changes_split_access(record, request)
         case PairVerb.RESYNC | PairVerb.RECOVER:
             return refusal in (Refusal.COPYING, Refusal.MIRRORING)
         case PairVerb.DELETE | PairVerb.SELECT_ARBITER | PairVerb.GROW | PairVerb.CONFIGURE:

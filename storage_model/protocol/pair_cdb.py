@@ -98,6 +98,8 @@ class PairOption(IntFlag):
     """SPLIT: open the S-VOL for writes (pairsplit -rw)."""
     REMOTE_P_VOL = 0x02
     """CREATE: the peer's volume becomes the P-VOL (paircreate -vr)."""
+    S_VOL_UNREADABLE = 0x02
+    """SPLIT: the S-VOL rejects reads, unless it is a quorum disk. Without this option, it is readable as in CCI."""
     GOOD_P_VOL = 0x04
     """RESYNC, SWAP RESYNC: the P-VOL is the resync source; writes that only the S-VOL has are discarded."""
     GOOD_S_VOL = 0x08
@@ -112,6 +114,8 @@ class PairOption(IntFlag):
 
     RESYNC, SWAP RESYNC, TAKEOVER: allow a superseded or inconsistent replica to be the resync source or to become the
     P-VOL.
+
+    SPLIT: also accept a pair in PSUS if the command changes whether its read-only S-VOL is readable.
     """
     GROUP = 0x40
     """SPLIT, RESYNC, SWAP RESYNC, TAKEOVER: apply the command atomically to every pair of the consistency group.

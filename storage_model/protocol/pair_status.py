@@ -135,7 +135,7 @@ class WorkBytes(NamedTuple):
 
 
 _MAX_PROBLEM_CHARACTERS = 300
-_MORE_FLAGS = {"has_write_fence": 0x01}
+_MORE_FLAGS = {"has_write_fence": 0x01, "is_s_vol_open": 0x02}
 """The boolean fields that share one byte, and their bits."""
 _IMAGE = c.Struct(
     "state" / c.Byte,
@@ -247,6 +247,7 @@ class PairStatus:
     is_armed_mirror: bool = False
     is_writing_through: bool = False
     has_write_fence: bool = False
+    is_s_vol_open: bool = False
     host_service: HostService = HostService.READ_WRITE
     is_progress_known: bool = True
     unreadable: Extents = ()
@@ -258,6 +259,11 @@ class PairStatus:
     reported_work: WorkBytes | None = None
     winner: str = ""
     is_name_shared: bool = False
+
+    @property
+    def can_reject_split_reads(self) -> bool:
+        """False if the S-VOL serves reads after any split: it is a quorum disk, or forwards them to the P-VOL."""
+        return not (self.is_active_active or StatusFlag.QUORUM in self.flags)
 
     @property
     def work(self) -> WorkBytes:

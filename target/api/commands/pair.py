@@ -79,7 +79,10 @@ class PairsRequest(Request, frozen=True):
 
 
 class SplitRequest(PairsRequest, frozen=True):
+    """The split secondary rejects all I/O, unless it is ``readable`` or ``writable``."""
+
     writable: bool = False
+    readable: bool = False
 
 
 class ResyncRequest(PairsRequest, frozen=True):

@@ -33,7 +33,10 @@ from target.management.pair_control.steps import parse_owner
 
 _SPLIT_EPILOG = """\
 The secondary replica keeps its data, so the split itself needs no confirmation. New writes have only one copy until you
-resume replication with pairvol pair resync NAME."""
+resume replication with pairvol pair resync NAME.
+
+Both replicas keep one WWID, so the secondary rejects reads and writes. With --readable or --writable, a host that has
+paths to both sites can get old data. --writable needs a confirmation."""
 _RESYNC_EPILOG = """\
 A split volume resyncs from its primary site. After a failure, the arrays resync by themselves if that loses no
 acknowledged write. Otherwise pairvol health names the valid sources: choose one with --from.
@@ -89,7 +92,9 @@ def _get_exit_status(result: PairResult) -> int:
 
 def _add_split_arguments(parser: argparse.ArgumentParser) -> None:
     add_name(parser)
-    parser.add_argument("--writable", action="store_true", help="let hosts write to the secondary replica too")
+    access = parser.add_mutually_exclusive_group()
+    access.add_argument("--readable", action="store_true", help="let hosts read the old data of the secondary replica")
+    access.add_argument("--writable", action="store_true", help="let hosts read and write the secondary replica too")
 
 
 def _add_resync_arguments(parser: argparse.ArgumentParser) -> None:
@@ -202,7 +207,12 @@ COMMANDS = [
         _add_split_arguments,
         epilog=_SPLIT_EPILOG,
         sites=SiteRule.ANY,
-        replaced_options={**_CCI_OPTIONS, "-rw": "--writable", "-S": "pairvol volume set NAME --local"},
+        replaced_options={
+            **_CCI_OPTIONS,
+            "-r": "--readable",
+            "-rw": "--writable",
+            "-S": "pairvol volume set NAME --local",
+        },
     ),
     array_command(
         PAIR_RESYNC,

@@ -38,6 +38,7 @@ from target.management.execution.context import (
 )
 from target.management.pair_control.access import Rejection
 from target.management.pair_control.display import PairUnit
+from target.replication.data_path.host_access import AccessCase, classify_access
 from target.replication.replica import divergence
 from target.replication.resync.images import find_mismatch_snapshot_problem
 from target.scsi.commands.pair_control import build_unit_status, read_pair_names, request_change, require_pair
@@ -223,7 +224,7 @@ async def read_usage(context: Context, request: UsageRequest) -> dict[str, Repli
         replica = control.replica
         unit = volume.unit
         status = control.status()
-        is_served = status.host_service is not HostService.NONE
+        is_served = status.host_service is not HostService.NONE or classify_access(replica) is AccessCase.S_VOL_SPLIT
         hosts = set(context.array.list_initiators(unit.lun) if is_served else ())
         new_wwid_sources = tuple(side for side in (Side.P_VOL, Side.S_VOL) if divergence.needs_new_wwid(replica, side))
 

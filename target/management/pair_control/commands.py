@@ -57,6 +57,7 @@ from target.management.pair_control.operations import (
     summarize_verify,
     take_over,
 )
+from target.management.pair_control.pair_plans import describe_writable_split
 from target.management.pair_control.progress import is_copying, is_copying_or_verifying, is_verifying
 from target.management.pair_control.selection import (
     Selection,
@@ -192,19 +193,36 @@ async def _change(
 async def split(pairs: PairAccess, operator: Operator, request: SplitRequest) -> PairResult:
     """Suspend the replication of a volume or a group."""
     units = await find_selected(pairs, Selection(request.name, request.single))
-    command = PairControlOut(PairOut.SPLIT, PairOption.S_VOL_WRITABLE if request.writable else PairOption.NONE)
     if request.writable:
         check_can_become_writable(units, "--writable")
-    if all(_is_split_as(unit.status, is_writable=request.writable) for unit in units):
+    pending = [unit.status for unit in units if not _is_split_as(unit.status, request)]
+    if not pending:
         await operator.present(Plan())
-    else:
-        await _change(pairs, units, operator, request.name, command, Plan())
+        return await _finish(pairs, units, operator)
+
+    options = PairOption.NONE if request.readable else PairOption.S_VOL_UNREADABLE
+    plan = Plan()
+    if request.writable:
+        options = PairOption.S_VOL_WRITABLE
+        plan = Plan(losses=tuple(map(describe_writable_split, pending)))
+    elif any(each.replication_state is PairState.PSUS for each in pending):
+        options |= PairOption.FORCE  # only the access to the secondary changes
+    await _change(pairs, units, operator, request.name, PairControlOut(PairOut.SPLIT, options), plan)
+
+    if request.readable:
+        for status in (unit.status for unit in await refresh_status(pairs, units)):
+            if status.state is PairState.PSUS and status.can_reject_split_reads and not status.is_s_vol_open:
+                text = "it is split, but --readable needs this release at both sites; upgrade, and repeat the command"
+                return await _miss_goal(pairs, units, operator, status.volume_name, text)
     return await _finish(pairs, units, operator)
 
 
-def _is_split_as(status: PairStatus, *, is_writable: bool) -> bool:
-    is_split = status.replication_state is PairState.PSUS
-    return is_split and (StatusFlag.S_VOL_WRITABLE in status.flags) is is_writable
+def _is_split_as(status: PairStatus, request: SplitRequest) -> bool:
+    if status.replication_state is not PairState.PSUS:
+        return False
+    if (StatusFlag.S_VOL_WRITABLE in status.flags) is not request.writable:
+        return False
+    return request.writable or not status.can_reject_split_reads or status.is_s_vol_open is request.readable
 
 
 async def resync(pairs: PairAccess, operator: Operator, request: ResyncRequest) -> PairResult:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from storage_model.errors import UserError, did_you_mean, list_names
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, PairRole, PairState
-from storage_model.protocol.pair_cdb import PairControlOut, PairOut
+from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_json import pair_as_json
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 
@@ -248,7 +248,15 @@ def is_in_target_state(command: PairControlOut, status: PairStatus) -> bool:
         case PairOut.RESYNC | PairOut.SWAP_RESYNC:
             return status.state in (PairState.COPY, PairState.PAIR)
         case PairOut.SPLIT:
-            return status.replication_state is PairState.PSUS
+            return status.replication_state is PairState.PSUS and not changes_split_access(command, status)
         case PairOut.DELETE:
             return status.state is PairState.SMPL
     return False
+
+
+def changes_split_access(command: PairControlOut, status: PairStatus) -> bool:
+    """Return True if ``command`` only allows or forbids reads of a secondary that is already split."""
+    if command.service_action is not PairOut.SPLIT or PairOption.FORCE not in command.options:
+        return False
+    is_read_only = status.replication_state is PairState.PSUS and StatusFlag.S_VOL_WRITABLE not in status.flags
+    return is_read_only and status.is_s_vol_open is (PairOption.S_VOL_UNREADABLE in command.options)

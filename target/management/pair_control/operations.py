@@ -18,7 +18,7 @@ from storage_model.protocol.pair_status import HostService, PairStatus, StatusFl
 from target.api.advice import format_chain
 from target.api.commands.pair import ByteRange, VerifyPhase, VolumeVerify
 from target.management.pair_control.access import PairAccess, Rejection, Reporter
-from target.management.pair_control.display import PairUnit, is_in_target_state
+from target.management.pair_control.display import PairUnit, changes_split_access, is_in_target_state
 from target.management.pair_control.exit_codes import (
     EX_EWSUSE,
     OK,
@@ -205,6 +205,8 @@ def _describe_refusal(refused: Rejection, status: PairStatus, group: str) -> str
 
 
 def _predict_refusal(command: PairControlOut, status: PairStatus) -> Refusal | None:
+    if changes_split_access(command, status):
+        return None
     verb = _VERBS[command.service_action][command.good_side is not Side.NONE]
     state = status.replication_state if verb is PairVerb.SPLIT else status.state
     outcome = TRANSITIONS[(status.role, state), verb]

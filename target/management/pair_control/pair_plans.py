@@ -17,6 +17,7 @@ from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.api.commands.pair import PairUsage, ReplicaUsage
 from target.api.plan import Loss, LossKind, Plan
+from target.management.pair_control.display import changes_split_access
 from target.management.pair_control.takeover import TakeoverMethod
 
 
@@ -44,7 +45,8 @@ def plan_change(command: PairControlOut, status: PairStatus, usage: PairUsage) -
     """Return the effects of a create, split, resync or delete on one pair, whose state allows it."""
     name = status.pair_name
     local, peer = _list_replicas(status, usage)
-    is_p_vol_remote = status.role is PairRole.S_VOL or PairOption.REMOTE_P_VOL in command.options
+    creates_remote_p_vol = command.service_action is PairOut.CREATE and PairOption.REMOTE_P_VOL in command.options
+    is_p_vol_remote = status.role is PairRole.S_VOL or creates_remote_p_vol
     p_vol, s_vol = (peer, local) if is_p_vol_remote else (local, peer)
 
     match command.service_action:
@@ -55,6 +57,8 @@ def plan_change(command: PairControlOut, status: PairStatus, usage: PairUsage) -
             data = Loss(LossKind.DATA, name, f"any data of {status.volume_name} at {s_vol.site} is overwritten")
             hosts = (f"host {host} loses {status.volume_name} at {s_vol.site}" for host in s_vol.usage.hosts)
             return Plan((action,), (data, *(Loss(LossKind.HOST_DISK, name, text) for text in hosts)))
+        case PairOut.SPLIT if changes_split_access(command, status):
+            return Plan((f"{'reject' if status.is_s_vol_open else 'allow'} reads of {name} at {s_vol.site}",))
         case PairOut.SPLIT:
             action = f"suspend the replication of {name}, so that only {p_vol.site} gets new writes"
             is_writable = PairOption.S_VOL_WRITABLE in command.options
@@ -64,6 +68,15 @@ def plan_change(command: PairControlOut, status: PairStatus, usage: PairUsage) -
             losses = (*_list_lost_hosts(status, s_vol, p_vol), *_list_lost_images(name, p_vol, s_vol))
             return Plan((action,), losses)
     return _plan_resync(command, status, usage, p_vol, s_vol)
+
+
+def describe_writable_split(status: PairStatus) -> Loss:
+    """Return the loss that ``pair split --writable`` risks. CCI's ``pairsplit -rw`` needs no confirmation."""
+    text = (
+        f"both sites accept writes to {status.volume_name} under one WWID, so a host with paths to both corrupts it,"
+        " and a resync discards the writes of one site"
+    )
+    return Loss(LossKind.DATA, status.pair_name, text)
 
 
 def _plan_resync(
@@ -143,6 +156,8 @@ def plan_promotion(method: TakeoverMethod, status: PairStatus, usage: PairUsage,
         loss += f", including the acknowledged writes that were unflushed when {local.site} lost power"
     elif status.role is PairRole.S_VOL and not status.flags & (StatusFlag.STALE | StatusFlag.SUPERSEDED):
         loss += "; none is on record, but not even a witness can prove that this replica is current"
+    if status.mismatches and status.role is PairRole.S_VOL:
+        loss += f"; hosts get the version of {local.site} in the regions in which a verify has found different data"
     losses = [Loss(LossKind.DATA, name, loss)]
     actions = [f"serve {name} at {local.site} without {peer.site}"]
 

@@ -5,6 +5,9 @@ depend on clocks, which are unreliable on a paused machine. Leases are an option
 
 A read returns only data that both replicas have. The P-VOL is read under the range lock, and its array confirms a read
 of the S-VOL only after overlapping writes have completed.
+
+The S-VOL of a pair with a fence level confirms its reads too, because the P-VOL may have continued alone. It needs only
+the acknowledged writes, so its CONFIRM neither waits for the P-VOL's writes nor makes them yield.
 """
 
 from __future__ import annotations
@@ -48,9 +51,9 @@ class _Batch:
 
 
 class ConfirmedReads:
-    """Host reads of a replica whose peer can take over, which return data only once it is known not to be stale.
+    """Host reads of a replica whose peer can continue alone, which return data only once it is known not to be stale.
 
-    Normally the peer must confirm, after the local read, that it has not taken over.
+    Normally the peer must confirm, after the local read, that it is still mirroring.
     """
 
     def __init__(self, replica: Replica) -> None:
@@ -153,6 +156,10 @@ class ConfirmedReads:
         replica = self._replica
         if replica.peer.pair is None:
             replica.link.call_soon(partial(self._on_reply, batch, LinkDown(f"{replica.sites.peer} is unreachable")))
+            return
+
+        if not replica.has_auto_failover:
+            replica.link.send_request(replica.make_frame(FrameType.CONFIRM), partial(self._on_reply, batch))
             return
 
         # A read of the P-VOL needs no ranges, because its own array has already excluded overlapping writes.

@@ -49,6 +49,8 @@ async def handle_report(replica: Replica, frame: Frame) -> None:
             pass
 
     replica.peer.note_report(frame.epoch, report)
+    if report.mismatches or replica.current.withheld:
+        replica.update_state()  # hosts must not read the mismatches while they are being saved
     is_copying = replica.state is PairState.COPY and frame.epoch == replica.record.committed.epoch
     if is_copying and replica.role is PairRole.S_VOL:
         _send_host_load(replica)

@@ -91,14 +91,16 @@ class CommandForwarder:
         self._incoming_limit = InflightLimit(*_INCOMING_LIMITS)
 
     def must_forward(self, *, writes: bool, flushes: bool = False) -> bool:
-        """Return True at an active/active S-VOL for every write, and for reads unless the pair is in PAIR.
+        """Return True at an active/active S-VOL for every write, and for reads unless its data is the P-VOL's.
+
+        During a mismatch, the fast path still reads the other regions locally.
 
         While the pair is mirroring, the S-VOL's array executes a flush itself, at both replicas in parallel.
         """
         replica = self._replica
         if not replica.is_active_active_s_vol or (flushes and replica.is_mirror_target):
             return False
-        return writes or replica.state is not PairState.PAIR
+        return writes or replica.state is not PairState.PAIR or bool(replica.current.withheld)
 
     async def forward(self, command: ForwardedCommand, *, writes: bool, beat: int | None) -> ForwardedOutcome | None:
         """Execute a host's command at the P-VOL's array and return its outcome. Raises CheckCondition or VolumeError.

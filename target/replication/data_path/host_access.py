@@ -46,7 +46,8 @@ class AccessCase(Enum):
     P_VOL_YIELDING = "active_active P-VOL with a failed disk, until the S-VOL takes over"
     P_VOL_FAILED = "P-VOL in PSUE whose disk has lost writes, while the S-VOL has all data"
     P_VOL_FENCE_LEVEL = "P-VOL in PSUE whose fence level blocks writes"
-    S_VOL = "S-VOL in PAIR or PSUS"
+    S_VOL = "S-VOL in PAIR, or in PSUS if it is a quorum disk or was split as readable"
+    S_VOL_SPLIT = "S-VOL in PSUS"
     S_VOL_WRITABLE = "S-VOL in PSUS, split with -rw"
     S_VOL_NOT_CURRENT = "S-VOL in COPY or PSUE"
     S_VOL_ACTIVE_ACTIVE = "active_active S-VOL, while the P-VOL is reachable and has all data"
@@ -91,6 +92,7 @@ ACCESS_TABLE = {
     AccessCase.P_VOL_FAILED: AccessVerdicts(Verdict.NEEDS_OPERATOR, Verdict.NEEDS_OPERATOR),
     AccessCase.P_VOL_FENCE_LEVEL: AccessVerdicts(Verdict.ALLOW, Verdict.RETRY_THEN_PROTECT),
     AccessCase.S_VOL: AccessVerdicts(Verdict.ALLOW, Verdict.READ_ONLY),
+    AccessCase.S_VOL_SPLIT: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
     AccessCase.S_VOL_WRITABLE: AccessVerdicts(Verdict.ALLOW, Verdict.ALLOW),
     AccessCase.S_VOL_NOT_CURRENT: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
     AccessCase.S_VOL_ACTIVE_ACTIVE: AccessVerdicts(Verdict.ALLOW, Verdict.ALLOW),
@@ -131,6 +133,8 @@ def classify_access(replica: Replica) -> AccessCase:
             return _classify_active_active_s_vol(replica)
         if replica.state in (PairState.COPY, PairState.PSUE):
             return AccessCase.S_VOL_NOT_CURRENT
+        if replica.state is PairState.PSUS and not (replica.record.is_s_vol_open or replica.identity.is_quorum):
+            return AccessCase.S_VOL_SPLIT
         return AccessCase.S_VOL_WRITABLE if replica.record.is_s_vol_writable else AccessCase.S_VOL
 
     # A P-VOL or an unpaired volume whose last change or copy is unfinished.
@@ -197,7 +201,7 @@ def check_current(replica: Replica, access: MediumAccess) -> None:
         replica.identity.is_won_by_claim or (access is MediumAccess.NONE and replica.is_connected)
     ):
         return
-    if access is MediumAccess.NONE and case in (AccessCase.P_VOL_FAILED, AccessCase.UNCHECKED):
+    if access is MediumAccess.NONE and case in (AccessCase.P_VOL_FAILED, AccessCase.UNCHECKED, AccessCase.S_VOL_SPLIT):
         return  # the reservations are not on that disk, so a cluster keeps its fencing and its quorum
 
     rule = ACCESS_TABLE[case]
@@ -228,6 +232,19 @@ def check_read(replica: Replica) -> None:
     verdict = ACCESS_TABLE[classify_access(replica)].reads
     if verdict is not Verdict.ALLOW_IF_IN_SYNC:
         _VERDICT_HANDLERS[verdict](replica)
+
+
+def check_not_withheld(replica: Replica, offset_bytes: int, length_bytes: int) -> None:
+    """Raise CheckCondition or InTransition if the byte range has a mismatch, which only the P-VOL serves.
+
+    A medium error would reach the application, so an active/passive S-VOL reports a path failure. An active/active one
+    forwards the host's retry.
+    """
+    if not replica.current.is_withheld(offset_bytes, length_bytes):
+        return
+    if replica.identity.is_active_active:
+        raise InTransition(f"a verify has found different data at {replica.sites.peer}; the host must retry")
+    _raise_use_peer_path(replica)
 
 
 def check_write(replica: Replica) -> None:
@@ -310,7 +327,7 @@ def _allow(replica: Replica) -> None:
 
 
 def _raise_no_data(replica: Replica) -> None:
-    raise NotReady("this replica is not up to date, because the pair is suspended or still copying")
+    raise NotReady("this replica is not up to date, because the pair is split, suspended or still copying")
 
 
 def _raise_wait_for_link(replica: Replica) -> None:

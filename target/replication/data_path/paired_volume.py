@@ -12,7 +12,7 @@ from storage_model.pair.states import PairRole, PairState
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.volume import Buffer, Extent, FileRange, InTransition, MediumFailure, Pieces, Writes
 from target.replication.data_path.confirmed_reads import ConfirmedReads
-from target.replication.data_path.host_access import check_read, check_write
+from target.replication.data_path.host_access import check_not_withheld, check_read, check_write
 from target.replication.data_path.p_vol import PrimaryVolume
 from target.replication.data_path.read_batch import ReadBatches
 from target.replication.data_path.s_vol import SecondaryVolume
@@ -28,6 +28,7 @@ _DATA = itemgetter(1)
 # enum lookups are slow in Python 3.11
 _SMPL = PairRole.SMPL
 _P_VOL = PairRole.P_VOL
+_S_VOL = PairRole.S_VOL
 
 
 class PairedVolume(VolumeFilter):
@@ -103,11 +104,15 @@ class PairedVolume(VolumeFilter):
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         """Read a byte range in any pair state, waiting for the peer if necessary.
 
-        A failover-ready pair checks that the peer has not taken over. A P-VOL that is being resynced from the S-VOL
-        first copies the regions that it lacks. In PAIR, a bad block is read from the peer.
+        In PAIR, a replica checks that the peer has not continued alone, and a bad block is read from the peer. A P-VOL
+        that is being resynced from the S-VOL first copies the regions that it lacks.
         """
+        replica = self._replica
         source = self._secondary.read_repair.read
-        return await self._read_current(source, self._read_unconfirmed, offset_bytes, length_bytes)
+        data = await self._read_current(source, self._read_unconfirmed, offset_bytes, length_bytes)
+        if replica.current.withheld:  # checked last, because the peer may report a mismatch ahead of its confirmation
+            check_not_withheld(replica, offset_bytes, length_bytes)
+        return data
 
     async def _read_unconfirmed(self, offset_bytes: int, length_bytes: int) -> Buffer:
         """Read a byte range of a replica that is not, or no longer, in PAIR with automatic failover."""
@@ -117,7 +122,7 @@ class PairedVolume(VolumeFilter):
         if replica.state is PairState.PAIR and replica.disk_health.has_lost_writes:
             await local_disk.handle_disk_error(replica, MediumFailure("the disk has lost acknowledged writes"))
             check_read(replica)
-        elif replica.is_fenced or replica.group.is_yielding or not replica.current.is_usable:
+        elif replica.role is _S_VOL or replica.is_fenced or replica.group.is_yielding or not replica.current.is_usable:
             check_read(replica)
 
         try:
@@ -284,8 +289,16 @@ class PairedVolume(VolumeFilter):
             replica.host_gate.leave()
 
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
-        """Return the allocated and unallocated extents of the local volume. The peer's allocation may differ."""
-        source = self._replica.watched_disk.block_status
+        """Return the allocated and unallocated extents of the local volume. The peer's allocation may differ.
+
+        A hole stands for zeros, so at an S-VOL the extents end before the first mismatch.
+        """
+        replica = self._replica
+        check_not_withheld(replica, offset_bytes, 1)
+        gaps = [start - offset_bytes for start, _ in replica.current.withheld if start > offset_bytes]
+        length_bytes = min([length_bytes, *gaps])
+
+        source = replica.watched_disk.block_status
         return await self._read_current(source, source, offset_bytes, length_bytes)
 
     async def _read_current(
@@ -296,11 +309,13 @@ class PairedVolume(VolumeFilter):
         A failover-ready pair calls ``confirmed_source``, and checks that the peer has not taken over. In any
         other state, ``unconfirmed_source`` is called without the range lock. If the pair reaches PAIR meanwhile, that
         read can see a write that the S-VOL still lacks, so with automatic failover it is repeated after any change.
+        An S-VOL in PAIR with a fence level calls ``unconfirmed_source`` too, but has the peer confirm the result.
         """
         replica = self._replica
         while True:
-            if replica.is_failover_mirror:
-                result = await self._confirmed_reads.read(confirmed_source, offset_bytes, length_bytes)
+            if replica.current.confirms_reads:
+                source = confirmed_source if replica.is_failover_mirror else unconfirmed_source
+                result = await self._confirmed_reads.read(source, offset_bytes, length_bytes)
                 if result is not None:
                     return result
 

@@ -58,7 +58,9 @@ class ReadBatches:
 
     def _can_read(self, extents: Sequence[tuple[int, int]]) -> bool:
         replica = self._replica
-        if not (replica.is_failover_mirror or replica.can_read_locally):
+        if not (replica.current.confirms_reads or replica.can_read_locally):
+            return False
+        if replica.current.withheld and any(starmap(replica.current.is_withheld, extents)):
             return False
         if replica.watched_disk.is_stalled or not self._is_disk_readable():
             return False
@@ -156,10 +158,13 @@ class ReadBatches:
             reads.confirm(batch.extents, partial(self._on_confirmed, batch))
 
     def _on_confirmed(self, batch: _Batch, is_confirmed: bool) -> None:
-        if is_confirmed:
-            batch.done(cast(list[Buffer], batch.results))
-        else:
+        replica = self._replica
+        if not is_confirmed:
             self._retry(batch)
+        elif replica.current.withheld and any(starmap(replica.current.is_withheld, batch.extents)):
+            self._decline(batch)  # the peer has reported a mismatch ahead of its confirmation
+        else:
+            batch.done(cast(list[Buffer], batch.results))
 
     def _retry(self, batch: _Batch) -> None:
         self._tasks.add(create_task(self._read_on_general_path(batch)))

@@ -76,6 +76,7 @@ def build_pair_status(replica: Replica, of_group: Protection | None = None) -> P
         is_writing_through=must_write_through(replica),
         has_write_fence=committed.winner is not None and replica.group.has_sole_quorum_disk,
         winner=committed.sole_writer if identity.is_won_by_claim else replica.group.winner,
+        is_s_vol_open=replica.record.is_s_vol_open,
         is_progress_known=report is not None,
         unreadable=() if report is None else report.unreadable,
         mismatches=replica.record.mismatches,

@@ -306,18 +306,20 @@ class Replica:
 
     def update_state(self) -> None:
         """Recompute the replica's state from the pair record, and cache the booleans that each command tests."""
+        report = self.peer.find_report(self.record.committed.epoch)
         self.current = current = compute_replica_state(
             self.record,
             self.identity,
             has_lost_writes=self.disk_health.has_lost_writes,
             has_group_disk_fault=self.group.has_disk_fault,
             is_unchecked=self.disk_health.is_unchecked,
+            reported_mismatches=report.mismatches if report else (),
         )
         self.watched_disk.set_watched(current.has_auto_failover)
 
-        self.can_read_locally = current.read is ReadMode.LOCAL
-        self.can_read_by_lease = current.read is ReadMode.LEASE
-        self.is_failover_mirror = current.read in (ReadMode.LEASE, ReadMode.CONFIRM)
+        self.can_read_locally = current.read is ReadMode.LOCAL and not current.withheld
+        self.can_read_by_lease = current.read is ReadMode.LEASE and not current.withheld
+        self.is_failover_mirror = current.confirms_reads and current.has_auto_failover
         """True in PAIR if the pair has automatic failover, even before its first arbiter is committed."""
         self.is_failover_ready = current.arbiter is not Arbiter.NONE
         self.is_mirror_source = current.write is WriteMode.MIRROR

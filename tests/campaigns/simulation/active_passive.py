@@ -59,7 +59,13 @@ class ActivePassiveCluster:
         serials = (a.serial, b.serial)
         self.ledger = Ledger(self.journal, serials, features.pairs)
         self.registers = Registers(
-            self.journal, serials, features.pairs, self._where, self._mirrors, strict=features.split_brain > 0
+            self.journal,
+            serials,
+            features.pairs,
+            self._where,
+            self._mirrors,
+            strict=features.split_brain > 0,
+            s_vol_epoch=self._s_vol_epoch,
         )
         self.ledger.split_brain_listeners.append(self.registers.on_split_brain)
         self.ledger.incomplete.append(self.registers.incomplete)
@@ -206,6 +212,17 @@ class ActivePassiveCluster:
             return None if unheard and truth.p_serial == serial else control.replica.role
         epoch = control.replica.record.committed.epoch
         return epoch if epoch == truth.epoch else None  # otherwise it may already belong to a pair
+
+    def _s_vol_epoch(self, pair: str, serial: str) -> int | None:
+        """Return the epoch of an S-VOL, unless it may serve old data: it was split for that, or is a quorum disk."""
+        control = next(array for array in self.arrays if array.serial == serial).controls.get(pair)
+        if control is None or control.replica.role is not PairRole.S_VOL:
+            return None
+        value = control.replica.record.committed
+        may_be_old = value.state is PairState.PSUS and (
+            value.s_vol_readable or value.s_vol_writable or pair == "quorum0"
+        )
+        return None if may_be_old else value.epoch
 
     def _writes_alone(self, pair: str, serial: str) -> bool:
         """Return True if, by its durable record, the array has the P-VOL and is not mirroring.

@@ -145,7 +145,9 @@ class Host(HostMachine):
                 elif chance < writes + self._workload.flush:
                     await self._commit_some(units)
                 else:
-                    await self.read("data0", random.choice(everything))
+                    unit = random.choice(everything)
+                    is_recent = random.random() < 0.5
+                    await self.read("data0", self._registers.last_written.get("data0", unit) if is_recent else unit)
                     await asyncio.sleep(0.1 * random.random() if writes == _REFUSED_WRITES else 0.0)
             except SessionError:
                 await asyncio.sleep(0.3 * random.random())

@@ -10,11 +10,13 @@ from typing import Any
 from unittest.mock import patch
 
 import storage_model.pair.request
+import target.replication.replica.replica
 from storage_model.pair.digests import BLOCK_BYTES
 from storage_model.pair.dirty_bitmap import BitmapUnion
 from storage_model.pair.record import MIRRORED_STATES, transition_in_epoch
+from storage_model.pair.replica_state import ReadMode, ReplicaState
 from storage_model.pair.request import PairRequest
-from storage_model.pair.states import PairState, PairVerb, Side
+from storage_model.pair.states import FenceLevel, PairState, PairVerb, Side
 from storage_model.protocol.link_frames import Frame, FrameType, WriteFlag
 from storage_model.reservations.replicated import translate_ports
 from storage_model.standards.scsi_task import ScsiStatus
@@ -55,6 +57,23 @@ def _cleared_on_send(original: Method) -> Method:
             self._unflushed.clear(region)
 
     return begin
+
+
+def _split_is_readable(original: Method) -> Method:
+    def classify(replica: Any) -> host_access.AccessCase:
+        case = original(replica)
+        return host_access.AccessCase.S_VOL if case is host_access.AccessCase.S_VOL_SPLIT else case
+
+    return classify
+
+
+def _s_vol_reads_alone(original: Method) -> Method:
+    def compute(*args: Any, **kwargs: Any) -> ReplicaState:
+        state = original(*args, **kwargs)
+        is_at_fence_level = state.read is ReadMode.CONFIRM and not state.has_auto_failover
+        return replace(state, read=ReadMode.LOCAL, confirms_reads=False) if is_at_fence_level else state
+
+    return compute
 
 
 def _only_extents_saved(original: Method) -> Method:
@@ -550,6 +569,22 @@ MUTANTS = {
             "tests/unit/replication/link/test_generation_exchange.py",
             "test_rollback_to_before_a_connection_is_detected",
             "assert found == {B}",
+        ),
+    ),
+    "split-s-vol-readable": Mutant(
+        (host_access, "classify_access", _split_is_readable),
+        caught_by=Search(Invariant.ONE_CONTENT, lambda run: not run.is_active_active),
+    ),
+    "s-vol-read-not-confirmed": Mutant(
+        (target.replication.replica.replica, "compute_replica_state", _s_vol_reads_alone),
+        caught_by=Search(Invariant.ONE_CONTENT, lambda run: run.fence is FenceLevel.NEVER and not run.needs_arbiter),
+    ),
+    "mismatch-served": Mutant(
+        (ReplicaState, "is_withheld", lambda original: lambda self, offset_bytes, length_bytes: False),
+        caught_by=DirectedTest(
+            "tests/unit/replication/data_path/test_one_content.py",
+            "test_s_vol_rejects_only_the_mismatch_until_the_repair",
+            "assert await send(pair.b, read_cdb(BAD_LBA)) == STANDBY",
         ),
     ),
     "ready-and-refusing": Mutant(

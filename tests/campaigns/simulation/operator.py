@@ -35,7 +35,7 @@ def _fits_a_group(command: PairControlOut) -> bool:
     """
     match command.service_action:
         case PairOut.SPLIT | PairOut.SWAP_RESYNC:
-            return not command.options
+            return command.options in (PairOption.NONE, PairOption.S_VOL_UNREADABLE)
         case PairOut.RESYNC:
             return command.options in (PairOption.NONE, PairOption.GOOD_P_VOL)
     return False
@@ -297,7 +297,8 @@ class Operator:
             await self._do(array, pair, PairControlOut(PairOut.DELETE))
         elif random.random() < self._split_chance(pair, status):
             writable = pair != "quorum0" and random.random() < habits.writable
-            options = PairOption.S_VOL_WRITABLE if writable else PairOption.NONE
+            read_only = PairOption.NONE if status.epoch % 4 == 0 else PairOption.S_VOL_UNREADABLE
+            options = PairOption.S_VOL_WRITABLE if writable else read_only
             await self._do(array, pair, PairControlOut(PairOut.SPLIT, options))
 
     def _split_chance(self, pair: str, status: PairStatus) -> float:

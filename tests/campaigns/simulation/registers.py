@@ -139,12 +139,14 @@ class Read:
     where: object
     anything: bool
     seen: dict[int, None]
+    s_vol_epoch: int | None
 
 
 class Registers:
     """The model of the values that hosts may read from each pair.
 
     ``where(pair, serial)`` returns a token for the replica's role or epoch, or None if its reads need not be current.
+    ``s_vol_epoch(pair, serial)`` returns the epoch of an S-VOL that must return the P-VOL's data, or else None.
     ``mirrors(pair, serial)`` returns whether it is a mirroring P-VOL. With ``strict``, discarding a superseded
     replica's unmirrored writes requires the operator to name the resync source.
     """
@@ -158,10 +160,12 @@ class Registers:
         mirrors: Callable[[str, str], bool],
         *,
         strict: bool = False,
+        s_vol_epoch: Callable[[str, str], int | None] = lambda pair, serial: None,
     ) -> None:
         self._journal = journal
         self._serials = serials
         self._where = where
+        self._s_vol_epoch = s_vol_epoch
         self._mirrors = mirrors
         self._strict = strict
         self._side = {(pair, serial): _Register() for pair in pairs for serial in serials}
@@ -190,6 +194,8 @@ class Registers:
         """(pair, serial) of arrays that have acknowledged unmirrored writes since the pair last mirrored."""
         self._numbers = 0
         self.checked = 0
+        self.last_written: dict[str, range] = {}
+        """The blocks of each pair's latest acknowledged write, which are the most likely to be stale at the S-VOL."""
 
     # --------------------------------------------------------------------------------------------------------- host I/O
 
@@ -229,6 +235,8 @@ class Registers:
 
     def end_write(self, write: Write, outcome: Outcome) -> None:
         del self._writes[write.value]
+        if outcome is Outcome.ACKNOWLEDGED:
+            self.last_written[write.pair] = write.lbas
         if outcome is Outcome.UNKNOWN:
             self._unknown[write.value] = write
         changed = self._side[write.pair, write.serial] is not write.register or write.moved or write.power_lost
@@ -298,10 +306,12 @@ class Registers:
     def begin_read(self, pair: str, serial: str, lbas: range) -> list[Read]:
         register = self._side[pair, serial]
         where = self._where(pair, serial)
+        is_shared = all(self._side[pair, each] is register for each in self._serials)
+        epoch = self._s_vol_epoch(pair, serial) if is_shared else None
         reads = []
         for lba in lbas:
             block = register.block(lba)
-            read = Read(pair, serial, lba, self._next(), register, where, block.anything, dict(block.allowed))
+            read = Read(pair, serial, lba, self._next(), register, where, block.anything, dict(block.allowed), epoch)
             block.readers[read.number] = read
             reads.append(read)
         return reads
@@ -313,13 +323,14 @@ class Registers:
         first = reads[0]
         same = self._side[first.pair, first.serial] is first.register
         steady = first.where is not None and self._where(first.pair, first.serial) == first.where
-        if values is None or not same or not steady:
+        is_s_vol = first.s_vol_epoch is not None and self._s_vol_epoch(first.pair, first.serial) == first.s_vol_epoch
+        if values is None or not same or not (steady or is_s_vol):
             return
         for read, value in zip(reads, values, strict=True):
             self.checked += 1
             if value not in read.seen and not read.anything:
                 self._journal.violated(
-                    Invariant.NO_LOST_WRITE,
+                    Invariant.ONE_CONTENT if is_s_vol else Invariant.NO_LOST_WRITE,
                     f"{read.pair}: block {read.lba} at array {read.serial} read {value}, allowed: {sorted(read.seen)}",
                 )
 

@@ -319,7 +319,7 @@ async def test_health_follows_a_tiebreak_and_the_loss_of_the_witness(tmp_path: P
 
 async def test_writable_split_of_a_data_volume_is_reported_and_keeps_its_primary(cluster: QuorumSites) -> None:
     session = await (await cluster.add_host("node2", "paris", GROUP)).log_in()
-    await cluster.run("pair split data --writable")
+    await cluster.run("pair split data --writable --accept data:data")
     await until_health(cluster, "paris", "node2 cannot take over: data is split and writable at paris")
     assert await send(session, RESERVE_6) == ScsiStatus.RESERVATION_CONFLICT
     await follow_advice(cluster, "berlin", "To resume and discard all writes at paris")

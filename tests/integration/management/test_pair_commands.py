@@ -128,6 +128,29 @@ async def test_split_and_resync_work_at_either_site_and_can_be_repeated(sites: S
     assert (await sites.change_nothing(site, "resync db")).status == 0
 
 
+@pytest.mark.parametrize("site", SITES)
+async def test_split_secondary_is_readable_only_on_request(sites: Sites, site: str) -> None:
+    async def is_readable() -> list[bool]:
+        return [(await sites.b.read(lun, 0)).status == 0 for lun in LUNS]
+
+    assert NEEDS_CONFIRMATION in await sites.refuse(site, "split db --writable")
+    await sites.succeed(site, "split db --single")
+    assert await is_readable() == [False, True]
+    assert await sites.write("berlin")
+
+    assert "would allow reads of db at paris" in await sites.plan(site, "split db --readable")
+    await sites.succeed(site, "split db --readable")
+    assert (await sites.change_nothing(site, "split db --readable")).status == 0
+    assert await is_readable() == [True, True] and sites.list_writers() == [["berlin"], []]
+    await sites.succeed(site, "split db")
+    assert await is_readable() == [False, False]
+
+    await sites.succeed(site, "resync db --wait")
+    assert sites.list_writers() == 2 * [["berlin"]]
+    assert (await local_cli(sites.at(site).state, "cci", "pairsplit", "-g", "db")).status == 0
+    assert await is_readable() == [True, True]
+
+
 async def test_single_selects_the_volume_instead_of_its_group(sites: Sites) -> None:
     assert await sites.succeed("paris", "split db --single") == "db: split; the primary site is berlin\n"
     assert await sites.states("berlin") == [PairState.PSUS, PairState.PAIR]
@@ -142,7 +165,7 @@ async def test_single_selects_the_volume_instead_of_its_group(sites: Sites) -> N
 
 @pytest.mark.parametrize("site", SITES)
 async def test_resync_discards_writes_to_the_secondary_only_with_force(sites: Sites, site: str) -> None:
-    await sites.succeed(site, "split db --writable")
+    await sites.succeed(site, "split db --writable --accept data:db")
     assert await sites.write("paris")
     error = await sites.refuse(site, "resync db")
     assert "the writes to db that only paris has are discarded" in error and NEEDS_CONFIRMATION in error
@@ -232,7 +255,7 @@ async def test_advised_repair_of_a_mismatch_keeps_the_writes_of_hosts(sites: Sit
 
 
 async def test_swap_does_not_discard_writes(sites: Sites) -> None:
-    await sites.succeed("berlin", "split db --writable")
+    await sites.succeed("berlin", "split db --writable --accept data:db")
     assert await sites.write("berlin") and await sites.write("paris")
     for line in ("swap db", "takeover db", "takeover db --force"):
         assert "both replicas were written" in await sites.refuse("paris", line)

@@ -297,7 +297,7 @@ async def test_bad_input_gets_one_line_with_the_fix(sites: ManagedSites) -> None
         status, _, error = await paris.cli(*line.split())
         assert status == 2 and expected in error, (line, error)
 
-    assert (await berlin.cli("pair", "split", "db", "--writable")).status == 0
+    assert (await berlin.cli("pair", "split", "db", "--writable", "--accept", "data:db")).status == 0
     with pytest.raises(UserError, match="pair db was suspended without pair logs"):
         await paris.manage("snapshot create", name="shop", snapshot="two")
     assert "pair db is suspended" in (await paris.manage("snapshot create", name="db", snapshot="two"))["notes"][0]

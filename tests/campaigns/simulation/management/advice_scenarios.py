@@ -353,7 +353,7 @@ async def advised_resync_outlasts_a_link_flap_but_not_the_other_choice(world: Wo
 
 @scenario
 async def advice_confirms_the_loss_of_writes_only_once_there_are_some(world: World) -> None:
-    await world.must("pair split log --writable")
+    await world.must("pair split log --writable --accept data:log")
     early = await find_advice(world, "pair resync log")
     assert early == "pair resync log"
 
@@ -460,7 +460,7 @@ async def health_of_one_volume_confirms_its_advice_beyond_the_limit(world: World
 
 @scenario
 async def dry_runs_of_advice_do_not_evaluate_the_array_again(world: World) -> None:
-    await world.must("pair split log --writable")
+    await world.must("pair split log --writable --accept data:log")
     await kill(world, "paris")
     array = world.sites["berlin"].array
     with patch.object(array, "report", wraps=array.report) as report:

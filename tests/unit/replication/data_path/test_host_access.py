@@ -56,6 +56,11 @@ async def split(pair: Pair) -> None:
     await pair.arm()
 
 
+async def split_readable(pair: Pair) -> None:
+    await pair.mirror()
+    await pair.a.do(PairVerb.SPLIT, s_vol_readable=True)
+
+
 async def split_writable(pair: Pair) -> None:
     await pair.mirror()
     await pair.a.do(PairVerb.SPLIT, s_vol_writable=True)
@@ -68,7 +73,7 @@ async def cut(pair: Pair) -> None:
 
 
 async def split_and_cut(pair: Pair) -> None:
-    await pair.arm()
+    await split_readable(pair)
     await pair.disconnect()
 
 
@@ -131,7 +136,8 @@ TABLE: tuple[tuple[Step, FenceLevel, tuple[object, ...], tuple[object, ...]], ..
     (unpaired, FenceLevel.NEVER, ALL, ALL),
     (copying, FenceLevel.NEVER, ALL, NONE),
     (Pair.mirror, FenceLevel.NEVER, ALL, READS),
-    (split, FenceLevel.NEVER, ALL, READS),
+    (split, FenceLevel.NEVER, ALL, NONE),
+    (split_readable, FenceLevel.NEVER, ALL, READS),
     (split_and_cut, FenceLevel.DATA, ALL, READS),
     (split_writable, FenceLevel.NEVER, ALL, ALL),
     (cut, FenceLevel.NEVER, ALL, NONE),

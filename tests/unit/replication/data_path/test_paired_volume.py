@@ -115,7 +115,7 @@ async def test_fast_path_write_is_applied_locally_and_waits_only_for_peer(with_i
     assert submit_text(pair, "over the first") is None, "its blocks are locked"
     pair.b.disk.volume.release("write")
     assert await ended is True
-    assert pair.b.volume.read_now(0, BLOCK) == block("second")
+    assert pair.b.disk.volume.read_now(0, BLOCK) == block("second")
     assert not pair.a.replica.host_gate.in_flight and not len(pair.a.replica.dirty)
 
 
@@ -233,7 +233,7 @@ async def test_write_waits_for_range_lock(pair: Pair) -> None:
     pair.a.replica.range_lock.release(held)
     assert await second
     for site in (pair.a, pair.b):
-        assert site.volume.read_now(0, BLOCK) == block("second")
+        assert site.disk.volume.read_now(0, BLOCK) == block("second")
 
 
 async def test_write_waits_at_closed_gate(pair: Pair) -> None:
@@ -258,7 +258,7 @@ def replicated(pair: Pair, **fields: Any) -> Frame:
 async def test_s_vol_applies_simple_write_synchronously(pair: Pair) -> None:
     await pair.mirror()
     assert pair.b.control.pair.s_vol.try_apply_write(replicated(pair))
-    assert pair.b.volume.read_now(0, BLOCK) == block("replicated")
+    assert pair.b.disk.volume.read_now(0, BLOCK) == block("replicated")
 
 
 @pytest.mark.parametrize(

@@ -73,7 +73,7 @@ async def test_writes_share_one_frame(pair: Pair, sent: list[Frame]) -> None:
     assert [(offset, len(data)) for offset, data in decode_writes(frame)] == [(offset, BLOCK) for offset in offsets]
     assert await ended(pair, writes) == offsets
     for offset in offsets:
-        assert pair.b.volume.read_now(offset, BLOCK) == block(str(offset))
+        assert pair.b.disk.volume.read_now(offset, BLOCK) == block(str(offset))
     assert (
         not pair.a.replica.host_gate.in_flight
         and not has_locked_range(pair.a.replica)
@@ -166,11 +166,11 @@ async def test_s_vol_applies_batch_concurrently(pair: Pair) -> None:
 async def test_s_vol_rejects_malformed_batch(pair: Pair, length: int, payload: bytes, flags: int) -> None:
     pair.b.disk.volume.release("write")
     await pair.quiet()
-    before = pair.b.volume.read_now(0, 2 * REGION_BYTES)
+    before = pair.b.disk.volume.read_now(0, 2 * REGION_BYTES)
     frame = Frame(FrameType.WRITES, 10, 1, pair.b.replica.record.committed.epoch, 0, length, flags, payload)
     assert not pair.b.control.pair.s_vol.try_apply_write(frame)
     assert (await pair.b.control.pair.s_vol.receive(frame)).flags == Answer.MEDIUM_FAILURE
-    assert pair.b.volume.read_now(0, 2 * REGION_BYTES) == before
+    assert pair.b.disk.volume.read_now(0, 2 * REGION_BYTES) == before
 
 
 def test_link_loss_without_message_is_still_a_failure() -> None:
