@@ -23,6 +23,7 @@ class Batcher(Generic[Item, Result]):
     ``is_urgent`` selects the items that are executed eagerly (``eager.run``). Such an item does not wait for the end of
     the iteration if no batch is running and the last one had a single item, because nothing is likely to join it.
     If ``needs_task`` is false, the other batches are executed eagerly too, but from a callback of their own.
+    Such a batch collects items for further iterations while ``should_wait`` returns True for those that it has.
     """
 
     def __init__(
@@ -33,12 +34,14 @@ class Batcher(Generic[Item, Result]):
         is_urgent: Callable[[Item], bool] = lambda item: False,
         *,
         needs_task: bool = True,
+        should_wait: Callable[[Sequence[Item]], bool] = lambda items: False,
     ) -> None:
         self._execute = execute
         self._limit = limit
-        self._concurrency = concurrency
+        self.concurrency = concurrency
         self._is_urgent = is_urgent
         self._needs_task = needs_task
+        self._should_wait = should_wait
 
         self._items: list[Item] = []  # those whose batch has not started
         self._waiting: list[EagerFuture[Result]] = []  # their results
@@ -55,7 +58,7 @@ class Batcher(Generic[Item, Result]):
             return result
         self._items.append(item)
         self._waiting.append(result)
-        if len(self._items) == 1 and len(self._running) < self._concurrency:
+        if len(self._items) == 1 and len(self._running) < self.concurrency:
             self._start(at_once=False)
         return result
 
@@ -77,7 +80,13 @@ class Batcher(Generic[Item, Result]):
         elif self._needs_task:
             self._tasks.add(create_task(self._run_in_task(results)))
         else:
-            eager.call_soon(partial(self._run_eagerly, results))
+            eager.call_soon(partial(self._collect, results))
+
+    def _collect(self, results: list[EagerFuture[Result]]) -> None:
+        if self._should_wait(self._items):
+            eager.call_soon(partial(self._collect, results))
+        else:
+            self._run_eagerly(results)
 
     def _run_eagerly(self, results: list[EagerFuture[Result]]) -> None:
         if results in self._running:  # not stopped

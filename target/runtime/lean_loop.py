@@ -60,6 +60,10 @@ class LeanLoop(asyncio.SelectorEventLoop):
         """The number of callbacks that are ready to run."""
         return len(self._ready)
 
+    def has_events(self) -> bool:
+        """Return True if a descriptor is ready, without consuming its event."""
+        return bool(self._poll(0))
+
     def call_soon(
         self, callback: Callable[..., object], *args: object, context: Context | None = None
     ) -> asyncio.Handle:

@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from queue import SimpleQueue
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, TypeVar
 
 from target.runtime.lean_loop import LeanLoop, Poll, noop
 
@@ -32,6 +32,11 @@ If a call blocks for longer than this, another thread takes over the event loop 
 """
 _MAX_IDLE_POLLS: Final = 25
 """The number of polls without a blocking call after which the monitor sleeps until it is woken."""
+MAX_DELAYED_SHARE: Final = 0.05
+"""The share of time for which calls that are meant for idle time may keep events waiting."""
+_SHARE_PERIOD_SECONDS: Final = 0.05
+
+_T = TypeVar("_T")
 
 
 BlockingCall: TypeAlias = tuple[object, float]
@@ -96,6 +101,7 @@ class Handoff:
         self._monitor_wakeup = threading.Event()
         self._monitor_thread: threading.Thread | None = None
         self._generator_hooks = sys.get_asyncgen_hooks()
+        self._busy_until = 0.0  # a token bucket, in the form of the time at which it has tokens again
 
     def wake_monitor(self) -> None:
         """Start or wake the thread that watches blocking calls."""
@@ -119,6 +125,25 @@ class Handoff:
                 self.blocking_calls.remove(call)
             except ValueError:
                 self.reacquire_loop(call)
+
+    def has_idle_time(self) -> bool:
+        """Return True if no callback is ready, and :meth:`run_in_idle_time` has rarely delayed an event of late."""
+        return not self._loop.ready_count and time.monotonic() >= self._busy_until
+
+    def run_in_idle_time(self, work: Callable[[], _T]) -> _T:
+        """Return the result of ``work``, a short wait for a disk, without the two thread switches of a worker.
+
+        If an event arrives meanwhile, the whole call counts against :data:`MAX_DELAYED_SHARE`.
+        """
+        started = time.monotonic()
+        with self.watch_call(work):
+            result = work()
+
+        ended = time.monotonic()
+        if ended - started > HANDOFF_AFTER_SECONDS or self._loop.has_events():
+            delay = min(ended - started, 2 * HANDOFF_AFTER_SECONDS)
+            self._busy_until = max(self._busy_until, ended - _SHARE_PERIOD_SECONDS) + delay / MAX_DELAYED_SHARE
+        return result
 
     def _run_monitor(self) -> None:
         """Poll the blocking calls, and hand the loop off if one lasts too long. Sleep while there are none."""

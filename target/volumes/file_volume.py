@@ -355,10 +355,10 @@ class FileVolume(Volume):
         _, partial_ranges = admitted
         return not any(starmap(self.file.cache.lacks_partial_page, partial_ranges)) and self._flushes.admit_fua_write()
 
-    async def _flush_disk(self, number: int) -> None:
+    async def _flush_disk(self, number: int, can_block: bool) -> None:
         work = partial(self._losses.errors.run_and_check, partial(os.fdatasync, self.file.descriptor), OSError)
         try:
-            await self._threads.run(work, writes=True, threads=self._flush_workers)
+            await self._threads.run(work, writes=True, threads=self._flush_workers, can_block=can_block)
         finally:
             self._losses.collect_errors()
         self._losses.on_flushed(number)

@@ -8,6 +8,7 @@ writes, FUA writes bypass the groups, and the volume makes each of them durable 
 writes that were queued before the backlog built up, because their timeout is shorter than that of a flush.
 
 A plain flush starts at once. A group with FUA writes starts in its own callback, because the disk may block them.
+It first waits briefly for more of them (``commit_delay``), and on a fast disk its flush may block that callback too.
 
 If nothing has changed since the latest flush of the disk began (``UnflushedWrites.needs_flush``), a plain flush needs
 no group. It waits for that flush, or returns at once if that has succeeded.
@@ -20,7 +21,8 @@ above, so a wrong guess costs a flush and risks no data.
 from asyncio import Future, create_task
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from operator import not_
+from itertools import chain
+from operator import itemgetter, not_
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from storage_model.volume import Buffer, VolumeError, Writes
@@ -28,6 +30,7 @@ from target.runtime import eager
 from target.runtime.background_tasks import RunningTasks
 from target.runtime.batching import Batcher
 from target.runtime.eager import EagerFuture
+from target.volumes.commit_delay import CommitDelay
 from target.volumes.flush_predictor import FlushPredictor
 from target.volumes.unflushed_writes import UnflushedWrites
 
@@ -42,6 +45,9 @@ BACKLOG_FLUSH_SECONDS: Final = 30.0
 
 Linux has written most of the data by then (``vm.dirty_expire_centisecs``), but only a flush shows that.
 """
+SHORT_FLUSH_SECONDS: Final = 0.002
+"""The longest flush for which the round trip to a worker thread matters."""
+_DATA: Final = itemgetter(1)
 
 _Outcome: TypeAlias = "_Failure | Future[_Outcome] | None"
 """The result of one command of a group: None, its error, or a future of it if a backlog dissolved the group."""
@@ -73,17 +79,22 @@ class FlushableVolume(Protocol):
 class SharedFlushes:
     """The flush groups of ``volume``.
 
-    ``flush_disk`` makes all completed writes durable, and passes its argument to ``end_flush``. Its calls may overlap.
+    ``flush_disk`` makes all completed writes durable, and passes its first argument to ``end_flush``. Its calls may
+    overlap. The second argument is True if the flush should be short, and may block its callback.
     """
 
     def __init__(
-        self, volume: FlushableVolume, flush_disk: Callable[[int], Awaitable[None]], clock: Callable[[], float]
+        self, volume: FlushableVolume, flush_disk: Callable[[int, bool], Awaitable[None]], clock: Callable[[], float]
     ) -> None:
         self._volume = volume
         self._flush_disk = flush_disk
         self._clock = clock
 
-        self._groups = Batcher(self._commit, MAX_GROUP_SIZE, MAX_CONCURRENT_FLUSHES, is_urgent=not_, needs_task=False)
+        self._groups = Batcher(
+            self._commit, MAX_GROUP_SIZE, MAX_CONCURRENT_FLUSHES, not_, needs_task=False, should_wait=self._gather
+        )
+        self._delay = CommitDelay(clock)
+        self._applied_count = 0  # the first members of the next group, whose writes were applied during its delay
         self._tasks = RunningTasks()
 
         self._backlog_flushes = 0  # in flight
@@ -94,7 +105,9 @@ class SharedFlushes:
 
     async def commit(self, writes: Writes = ()) -> None:
         """Apply ``writes``, and make them and all writes that have completed durable. Raises VolumeError."""
-        if not writes:
+        if writes:
+            self._delay.on_submitted(sum(map(len, map(_DATA, writes))))
+        else:
             self._predictor.on_flush()
             if not self._volume.unflushed.needs_flush:
                 await self._follow_latest_flush()
@@ -113,14 +126,14 @@ class SharedFlushes:
     def on_written(self) -> None:
         """Count a completed batch of writes, and schedule an early flush if it probably ends a commit."""
         self._predictor.on_write()
-        if self._predictor.is_flush_expected:
+        if self._predictor.is_flush_expected and not self._delay.in_flight_bytes:  # a group flushes anyway
             eager.call_soon(self._flush_early)  # the write's reply goes first
 
     def admit_fua_write(self) -> bool:
         """Return True if a FUA write should join a group, or False if it would wait for a backlog there."""
         if self._backlog_flushes:
             return False
-        if not self._volume.unflushed.exceeds(BACKLOG_WRITES, BACKLOG_BYTES):
+        if not self._has_backlog():
             return True
 
         now = self._clock()
@@ -131,6 +144,20 @@ class SharedFlushes:
             self._groups.submit(()).cancel()  # it still runs; later flushes report any lost writes
         return False
 
+    def _gather(self, group: Sequence[Writes]) -> bool:
+        """Return True if ``group`` should wait for more members. Meanwhile, apply the writes that it has."""
+        can_wait = all(group) and len(group) < MAX_GROUP_SIZE
+        if can_wait and (members := group[self._applied_count :]):
+            can_wait = not (self._backlog_flushes or self._has_backlog())
+            can_wait = can_wait and self._volume.write_now(list(chain.from_iterable(members)))
+            if can_wait:
+                self._applied_count += len(members)
+        return self._delay.poll(can_wait=can_wait)
+
+    def _has_backlog(self) -> bool:
+        """Return whether a flush would be long. The writes of a group that is in its delay do not count."""
+        return not self._applied_count and self._volume.unflushed.exceeds(BACKLOG_WRITES, BACKLOG_BYTES)
+
     async def _commit(self, group: Sequence[Writes]) -> list[_Outcome]:
         """Apply the writes of a group of commands, and make them durable with one flush of the disk.
 
@@ -138,33 +165,42 @@ class SharedFlushes:
         member None, the error of its writes, or a future of that result. An error of the flush is raised for all.
         """
         volume = self._volume
-        has_backlog = self._volume.unflushed.exceeds(BACKLOG_WRITES, BACKLOG_BYTES)
-        # A backlog is a large amount of unflushed data, and FUA writes must not wait for its flush. Instead, each of
-        # them is written through by itself, and each plain flush joins a later group.
-        if (has_backlog or self._backlog_flushes) and any(group):
-            return [
-                create_task(_apply(writes, volume.write_through)) if writes else self._groups.submit(())
-                for writes in group
-            ]
-
-        self._bypassed_since = None
-        errors: list[_Outcome] = [None] * len(group)
-        for index, writes in enumerate(group):
-            if writes and not volume.write_now(writes):
-                errors[index] = await _apply(writes, volume.write)
-
-        # An early flush starts before any command asks for it. If one has failed, this group reports the error, even if
-        # the host has rewritten the lost blocks since. An accepted loss leaves no lost ranges, and is not reported.
-        early_error, self._early_error = self._early_error, None
-        if early_error is not None and volume.unflushed.lost_ranges:
-            raise early_error
-
-        self._backlog_flushes += has_backlog
+        applied_count, self._applied_count = self._applied_count, 0
+        has_backlog = not applied_count and volume.unflushed.exceeds(BACKLOG_WRITES, BACKLOG_BYTES)
+        # Writes that arrive during a short flush gain more from joining the next group than from a flush of their own.
+        is_short = any(group) and not has_backlog and self._delay.flush_seconds < SHORT_FLUSH_SECONDS
+        self._groups.concurrency = 1 if is_short else MAX_CONCURRENT_FLUSHES
         try:
-            await self._flush(is_early=False)
+            # A backlog is a large amount of unflushed data, and FUA writes must not wait for its flush. Instead, each
+            # of them is written through by itself, and each plain flush joins a later group.
+            if (has_backlog or self._backlog_flushes) and any(group):
+                return [
+                    create_task(_apply(writes, volume.write_through)) if writes else self._groups.submit(())
+                    for writes in group
+                ]
+
+            self._bypassed_since = None
+            errors: list[_Outcome] = [None] * len(group)
+            for index, writes in enumerate(group[applied_count:], applied_count):
+                if writes and not volume.write_now(writes):
+                    errors[index] = await _apply(writes, volume.write)
+
+            # An early flush starts before any command asks for it. If one has failed, this group reports the error,
+            # even if the host has rewritten the lost blocks since. An accepted loss leaves no lost ranges, and is not
+            # reported.
+            early_error, self._early_error = self._early_error, None
+            if early_error is not None and volume.unflushed.lost_ranges:
+                raise early_error
+
+            self._backlog_flushes += has_backlog
+            try:
+                await self._flush(can_block=is_short)
+            finally:
+                self._backlog_flushes -= has_backlog
+            return errors
         finally:
-            self._backlog_flushes -= has_backlog
-        return errors
+            if any(group):
+                self._delay.on_completed(sum(map(len, map(_DATA, chain.from_iterable(group)))))
 
     def _flush_early(self) -> None:
         unflushed = self._volume.unflushed
@@ -173,7 +209,7 @@ class SharedFlushes:
         if is_due and not (is_busy or unflushed.lost_ranges or unflushed.exceeds(BACKLOG_WRITES, BACKLOG_BYTES)):
             eager.run(self._flush(is_early=True), self._tasks, lambda error: None)
 
-    async def _flush(self, *, is_early: bool) -> None:
+    async def _flush(self, *, is_early: bool = False, can_block: bool = False) -> None:
         """Flush the disk, and pass the result on to the commands that follow this flush."""
         unflushed = self._volume.unflushed
         number = unflushed.begin_flush()
@@ -181,14 +217,16 @@ class SharedFlushes:
             unflushed.require_flush()  # this flush may pass over that write, whose end is not recorded after an abort
 
         followers = self._followers = []
+        started = self._clock()
         try:
-            await self._flush_disk(number)
+            await self._flush_disk(number, can_block)
         except Exception as error:
             unflushed.require_flush()
             if is_early and self._followers is followers and not followers:
                 self._early_error = error  # no command waits for this flush, so the next group reports its error
             self._release(followers, error)
             raise
+        self._delay.flush_seconds = self._clock() - started
         self._release(followers, None)
 
     async def _follow_latest_flush(self) -> None:

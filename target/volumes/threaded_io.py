@@ -6,6 +6,7 @@ from time import monotonic
 from typing import TypeVar
 
 from storage_model.volume import MediumFailure, VolumeError
+from target.runtime.loop_handoff import current_handoff
 from target.runtime.worker_threads import WorkerThreads
 from target.volumes.blocking_io import to_volume_error
 from target.volumes.dead_handles import FileHandle, read_death
@@ -96,8 +97,13 @@ class ThreadedIo:
         unflushed.end_write(offset_bytes, length_bytes, losses, is_durable=True)
         self._losses.raise_if_any()
 
-    async def run(self, work: Callable[[], _T], *, writes: bool, threads: WorkerThreads | None = None) -> _T:
-        """Return the result of ``work``, after evicting any stale pages. After an error, test the handle."""
+    async def run(
+        self, work: Callable[[], _T], *, writes: bool, threads: WorkerThreads | None = None, can_block: bool = False
+    ) -> _T:
+        """Return the result of ``work``, after evicting any stale pages. After an error, test the handle.
+
+        With ``can_block``, the work runs in the caller's callback if the event loop has nothing else to do.
+        """
         if self._file.descriptor < 0:
             raise MediumFailure(f"{self._file.path} is closed")
         if self._handle.death:  # saves a Python call for each request
@@ -106,6 +112,8 @@ class ThreadedIo:
             work = partial(self._losses.stale_pages.evict_and_run, work)
 
         try:
+            if can_block and (handoff := current_handoff()) is not None and handoff.has_idle_time():
+                return handoff.run_in_idle_time(work)
             return await (self._workers if threads is None else threads).run(work)
         except (OSError, VolumeError) as error:
             # A write may be partly applied, and callers test a failed disk with a flush.

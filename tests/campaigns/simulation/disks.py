@@ -128,7 +128,7 @@ class Disk:
 class CountedFlushes(SharedFlushes):
     """The product's flushes, with counters for those that start early or do not go to the disk."""
 
-    def __init__(self, volume: FlushableVolume, flush_disk: Callable[[int], Awaitable[None]], disk: Disk) -> None:
+    def __init__(self, volume: FlushableVolume, flush_disk: Callable[[int, bool], Awaitable[None]], disk: Disk) -> None:
         super().__init__(volume, flush_disk, disk.clock)
         self._outcomes = disk.outcomes
         self._shortcuts: set[str] = set()  # those taken since the latest flush of the disk began
@@ -140,11 +140,11 @@ class CountedFlushes(SharedFlushes):
         self._outcomes[shortcut] += 1
         self._shortcuts.add(shortcut)
 
-    async def _flush(self, *, is_early: bool) -> None:
+    async def _flush(self, *, is_early: bool = False, can_block: bool = False) -> None:
         self._shortcuts.clear()
         if is_early:
             self._count("early flush")
-        await super()._flush(is_early=is_early)
+        await super()._flush(is_early=is_early, can_block=can_block)
 
     async def _follow_latest_flush(self) -> None:
         self._count("early flush used" if "early flush" in self._shortcuts else "empty flush")
@@ -354,7 +354,7 @@ class SimulatedVolume(Volume):
     async def flush(self) -> None:
         await self._flushes.commit()
 
-    async def _flush_disk(self, number: int) -> None:
+    async def _flush_disk(self, number: int, can_block: bool = False) -> None:
         last = self._count
         await self._device.wait(0.002, self._device.write_seconds)
         try:

@@ -333,9 +333,9 @@ def _joins_running_flush(original: Method) -> Method:
 
 
 def _early_flush_noted(original: Method) -> Method:
-    def flush(self: Any, *, is_early: bool) -> Any:
+    def flush(self: Any, *, is_early: bool = False, can_block: bool = False) -> Any:
         self.has_early_flush = is_early
-        return original(self, is_early=is_early)
+        return original(self, is_early=is_early, can_block=can_block)
 
     return flush
 

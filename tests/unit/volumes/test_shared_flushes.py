@@ -39,6 +39,7 @@ class GatedDisk:
         self._is_open = threading.Event()
         monkeypatch.setattr(os, "fdatasync", self._sync)
         monkeypatch.setattr(blocking_io, "write_durably", self._write_durably)
+        monkeypatch.setattr(shared_flushes, "SHORT_FLUSH_SECONDS", 0)  # however soon the test completes one
 
     async def next_sync(self) -> Sync:
         return await asyncio.wait_for(self._started.get(), 10)
