@@ -281,7 +281,8 @@ class Array:
         A volume in memory has a new WWID at each start. Ceph gateways keep their names when an image is added.
         """
         images = [each for each in self.volumes.values() if each.backend.is_persistent and each.config.rbd is None]
-        iqn = iqn_from_images(self.config.serial, {each.config.lun: each.wwid for each in images})
+        names = {each.config.lun: each.wwid + each.backend.edition.name for each in images}
+        iqn = iqn_from_images(self.config.serial, names)
         self.volumes.set_config(replace(self.config, iqn=iqn))
         self.server.target_iqn = iqn
         self.portal.target = _describe_target(self.config)

@@ -26,6 +26,7 @@ from target.volumes.content_samples import ContentRecord
 from target.volumes.encrypted_volume import EncryptedVolume, KeyFile, MemoryKey, check_has_no_key
 from target.volumes.file_opening import probe_file
 from target.volumes.file_volume import FileVolume
+from target.volumes.image_seal import FIRST_EDITION, Edition, break_seal
 from target.volumes.memory_volume import MemoryVolume
 from target.volumes.nbd_volume import NbdVolume
 from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS, NetworkVolume
@@ -72,6 +73,8 @@ class Backend:
     """The decision on the store, which ``open_store`` adds."""
     backed: BackedVolume | None = None
     """The store over its recovery point, which ``open_store`` adds if the store lacks regions."""
+    edition: Edition = FIRST_EDITION
+    """Changes if a file is overwritten between the runs of arrays without a state directory (``image_seal``)."""
 
     @property
     def persistent_id(self) -> str:
@@ -121,7 +124,7 @@ async def open_backend(
     path = base_directory(array) / config.file
     backend = await access_store(
         path,
-        partial(_open_file, config, path, old_size_bytes or config.size_bytes, free_space),
+        partial(_open_file, config, array, path, old_size_bytes or config.size_bytes, free_space),
         CHANGE_TIMEOUT_SECONDS if config.is_thin else None,  # full provisioning can take minutes
         discard=lambda late: cast(FileVolume, late.store).close_now(),
     )
@@ -216,7 +219,9 @@ def check_existing_key(config: VolumeConfig, path: Path) -> None:
         KeyFile.open(path)
 
 
-def _open_file(config: VolumeConfig, path: Path, size_bytes: int | None, free_space: Callable[[int], None]) -> Backend:
+def _open_file(
+    config: VolumeConfig, array: ArrayConfig, path: Path, size_bytes: int | None, free_space: Callable[[int], None]
+) -> Backend:
     _check_encryption(config, path)
     key = KeyFile.open(path) if config.encrypted else None  # first, so that a file without its key is not modified
     store = FileVolume.open(
@@ -231,6 +236,8 @@ def _open_file(config: VolumeConfig, path: Path, size_bytes: int | None, free_sp
 
     regular_file = None if store.is_device else path
     mount_point = None if store.is_device else next(filter(os.path.ismount, store.file.real_path.parents), None)
+    is_sealed = array.state_dir is None and not store.is_device
+    edition = break_seal(path, store.file.inode, read_only=store.read_only) if is_sealed else FIRST_EDITION
     return Backend(
         store,
         store.volume_id,
@@ -239,6 +246,7 @@ def _open_file(config: VolumeConfig, path: Path, size_bytes: int | None, free_sp
         mount_point=mount_point,
         key=key,
         marker=PairMarker(path),
+        edition=edition,
     )
 
 

@@ -36,8 +36,9 @@ from target.volumes.bitmap_file import BitmapFile, check_bitmap_file
 from target.volumes.companion_files import ATOMIC_LOG_SUFFIX, REGION_MAP_SUFFIX
 from target.volumes.content_samples import ContentRecord
 from target.volumes.file_volume import FileVolume
+from target.volumes.image_seal import seal_image
 from target.volumes.region_map import open_region_map
-from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
+from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
 from target.volumes.volume_identity import write_volume_id
 
 if TYPE_CHECKING:
@@ -137,6 +138,13 @@ class Storage:
             await (backend.backed or backend.store).close()
         finally:
             await self.lost_writes.wait_until_saved()
+
+        store = backend.store
+        if isinstance(store, FileVolume) and not (self.is_durable or store.is_device or store.read_only):
+            latest = store.unflushed.list_latest()
+            sealing = partial(seal_image, store.file.real_path, store.file.inode, backend.edition, latest)
+            with suppress(StoreUnresponsive):
+                await access_store(store.path, sealing)
 
     def load_samples(self, volume_id: str) -> ContentRecord:
         """Return the samples that a store must match. Raises UserError."""

@@ -185,7 +185,7 @@ def advance_stamp(path: Path, inode: tuple[int, int]) -> int:
     The stamp follows the clock if it can, so that it also exceeds those of copies that were served meanwhile.
     ``inode`` has the device and inode numbers of the file. Any other file at ``path`` is not stamped.
     """
-    with _changing_attributes(path, inode) as descriptor:
+    with changing_attributes(path, inode) as descriptor:
         stamp = max((read_stamp(descriptor) or 0) + 1, time.time_ns())
         os.setxattr(descriptor, STAMP_XATTR, str(stamp).encode())
     return stamp
@@ -201,7 +201,7 @@ def read_samples_version(path: Path) -> int:
 
 def write_samples_version(path: Path, inode: tuple[int, int], version: int, *, is_durable: bool) -> None:
     """Replace the version of a file's content samples. ``inode`` is as for the stamp. Blocks; raises OSError."""
-    with _changing_attributes(path, inode, is_durable=is_durable) as descriptor:
+    with changing_attributes(path, inode, is_durable=is_durable) as descriptor:
         os.setxattr(descriptor, SAMPLES_XATTR, str(version).encode())
 
 
@@ -227,12 +227,12 @@ def read_incarnation(path: Path) -> Incarnation | None:
 
 def write_incarnation(path: Path, inode: tuple[int, int], incarnation: Incarnation) -> None:
     """Durably replace the incarnation of a file. ``inode`` is as for the stamp. Blocks; raises OSError."""
-    with _changing_attributes(path, inode) as descriptor:
+    with changing_attributes(path, inode) as descriptor:
         os.setxattr(descriptor, INCARNATION_XATTR, " ".join(map(str, incarnation)).encode())
 
 
 @contextmanager
-def _changing_attributes(path: Path, inode: tuple[int, int], *, is_durable: bool = True) -> Iterator[int]:
+def changing_attributes(path: Path, inode: tuple[int, int], *, is_durable: bool = True) -> Iterator[int]:
     """Yield a descriptor of the file ``inode`` at ``path``, and sync it if ``is_durable``. Blocks; raises OSError."""
     with open(os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK), "rb") as file:
         descriptor = file.fileno()

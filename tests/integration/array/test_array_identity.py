@@ -10,6 +10,7 @@ import pytest
 from target.testing.harness.processes import ROOT, free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.array_process import ArrayProcess, identity, running_array
+from tests.support.cdbs import write_cdb
 
 ANY = ("--portal", "127.0.0.1:0")
 
@@ -61,6 +62,36 @@ async def test_unnamed_array_has_another_iqn_for_another_image_at_the_same_path(
     moved.touch()
     assert await serve(image) != first
     assert await serve(moved) == first
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("setting", ["thin", "write-protected"])
+async def test_unnamed_array_has_another_iqn_for_an_image_that_was_overwritten_in_place(
+    tmp_path: Path, setting: str
+) -> None:
+    image = tmp_path / "disk.img"
+    arguments = "--portal", f"127.0.0.1:{free_port()}", "--volume", f"file={image},{setting}"
+
+    async def serve(*, should_crash: bool = False) -> str:
+        async with running_array(tmp_path, *arguments) as array:
+            session = await array.connect()
+            outcome = await session.execute(0, write_cdb(3001, 1), os.urandom(512))
+            assert (outcome.status == 0) == (setting == "thin")
+            await (array.kill() if should_crash else session.logout())
+            return array.iqn
+
+    image.write_bytes(b"1" * (2 << 20))
+    first = await serve()
+    image.touch()
+    os.truncate(image, 3 << 20)
+    assert await serve(should_crash=True) == await serve() == first
+
+    image.write_bytes(b"2" * (3 << 20))
+    second = await serve(should_crash=True)
+    assert await serve() == second != first
+
+    image.write_bytes(b"2" * (3 << 20))  # which undoes only the host's write
+    assert (await serve() != second) == (setting == "thin")
 
 
 @pytest.mark.slow
