@@ -281,7 +281,8 @@ class World(Environment):
             except Exception as error:
                 result = error
             self.loop.call_soon(future.complete, result)
-            self._report_transactions()
+            if (process := PROCESS.get()) is not None and process.name in self.machines:  # a command has no database
+                self._report_transactions()
 
         self.loop.call_later(_THREAD_SECONDS, run)
         return future
