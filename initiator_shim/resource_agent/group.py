@@ -2,6 +2,7 @@
 
 import json
 import struct
+from collections.abc import Iterable
 
 from initiator_shim.resource_agent import linux
 from initiator_shim.resource_agent.linux import MultipathMap
@@ -11,6 +12,7 @@ from initiator_shim.resource_agent.ownership import DiskError, DiskPath, NoSessi
 _NAMES_BYTES = 256 << 10
 _REPORT_PAIR_NAMES = struct.pack(">BB8xI2x", 0xC0, 0x02, _NAMES_BYTES)
 _QUORUM_FLAG = 0x01
+_UDEV_PROBE_SECONDS = 10.0
 
 Members = dict[str, MultipathMap | None]
 """The map of each data volume, by name. It is None if this node has not attached the volume."""
@@ -55,6 +57,13 @@ def list_members(shim: str, quorum_lun: int) -> tuple[str, Members]:
         if lun != quorum_lun:
             members[name] = disks[lun].find_map() if lun in disks else None
     return group, members
+
+
+def check_closed(maps: Iterable[MultipathMap | None]) -> None:
+    """Raise DiskError if this node uses one of the volumes, so that a win could let stale writes through."""
+    for multipath_map in maps:
+        if multipath_map is not None:
+            multipath_map.check_closed(_UDEV_PROBE_SECONDS)
 
 
 def _list_groups(path: DiskPath) -> dict[str, dict[str, int]]:

@@ -2,8 +2,6 @@
 
 The primaries are at the owner's site while it can renew the quorum disk, and otherwise at the other site. multipathd
 notices such a move only at its next check of each path, which would pause the application for up to 5 s.
-
-This only changes the state of paths that are in a map and have the key, so it has no part in the fencing.
 """
 
 import contextlib

@@ -1,19 +1,17 @@
 """The periodic work of the owner on its data volumes, including those that join the group. [IO]
 
-It has two jobs, each in a thread of its own. One keeps the other nodes fenced. The other changes the multipath maps,
-and is the only part of the defender that waits for multipathd.
+It has two jobs, each in a thread of its own. One follows the group. The other changes the multipath maps, and is the
+only part of the defender that waits for multipathd.
 """
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from initiator_shim.resource_agent import journal
+from initiator_shim.resource_agent import journal, keys, ownership
 from initiator_shim.resource_agent.linux import MultipathMap
-from initiator_shim.resource_agent.ownership import DiskError, NotOwner
+from initiator_shim.resource_agent.ownership import DiskError, DiskPath
 from initiator_shim.resource_agent.state import StateFile, Tenure
-from initiator_shim.resource_agent.volume import Volume
-
-NOT_ATTACHED = "this node has no multipath map of it through the shim; repeat the node's setup from pairvol host add"
+from initiator_shim.resource_agent.volume import NOT_ATTACHED, Volume
 
 
 class _Problems:
@@ -41,91 +39,71 @@ class _Problems:
 
 
 class Upkeep:
-    """The data volumes of one win. ``initial`` are those of the start.
+    """The data volumes of one win of ``quorum``. ``initial`` are those of the start.
 
     ``list_volumes`` returns the group's present volumes by name, with None for one that is not attached.
     """
 
     def __init__(
         self,
+        quorum: DiskPath,
         initial: list[Volume],
         list_volumes: Callable[[], dict[str, Volume | None]],
         state: StateFile,
         tenure: Tenure,
     ) -> None:
+        self._quorum = quorum
         self._list_volumes = list_volumes
         self._state = state
         self._tenure = tenure
-        self._initial_maps = {volume.map for volume in initial}
-        self._lost_maps: set[MultipathMap] = set()
-        self._queueing_maps: set[MultipathMap] = set()
         self._volumes = {volume.name: volume for volume in initial}
-        self._checked_maps: set[MultipathMap] = set()
-        """The maps that had this node's key at the latest check."""
-        self._key_problems = _Problems()
+        self._queueing_maps: set[MultipathMap] = set()
+        self._cleared_maps: set[MultipathMap] = set()
+        self._has_array = False
+        """True if the array behind the shim has answered in the latest round."""
+        self._group_problems = _Problems()
         self._map_problems = _Problems()
 
+    def list_attached(self) -> list[Volume]:
+        """Return the group's volumes that have a map on this node. Thread-safe."""
+        return [volume for volume in self._volumes.values() if volume.map.exists]
+
     def can_write(self, *, through_shim: bool) -> bool:
-        """Return True if each volume still has this node's key at its primary, on the shim's path or on the others.
+        """Return True if this node can write each volume, on the shim's path or on the others.
 
         Raises NotOwner. Thread-safe.
         """
-        volumes = self.list_acquired()
-        for volume in volumes:
-            with self._noting_loss(volume):
-                if not volume.has_key_at_primary(through_shim=through_shim):
-                    return False
-        return any(volume.map not in self._lost_maps for volume in volumes)
+        volumes = self.list_attached()
+        return bool(volumes) and all(volume.can_write(through_shim=through_shim) for volume in volumes)
 
-    def check_keys(self) -> None:
-        """Check this node's keys, remove all others, and fence new volumes. Raises NotOwner."""
+    def follow_group(self) -> None:
+        """Find the volumes that have joined or left the group. Raises NotOwner."""
         if not self._state.read().has_started:
             return
-        problems = self._key_problems
-        problems.begin_round()
+        self._group_problems.begin_round()
 
-        with problems.reporting("cannot list the group's volumes"):
+        has_array = False
+        with self._group_problems.reporting("cannot check the group's volumes"):
             self._update_volumes()
-
-        checked_maps = set()
-        for volume in self.list_acquired():
-            with problems.reporting(f"{volume.name}: cannot check the keys"), self._noting_loss(volume):
-                volume.fence_others()
-                checked_maps.add(volume.map)
-        self._checked_maps = checked_maps
-
-        known_maps = {*self._state.read().maps, *self._lost_maps}
-        for volume in self._volumes.values():
-            if volume.map not in known_maps:
-                with problems.reporting(f"{volume.name}: not fenced"), self._noting_loss(volume):
-                    volume.map.check_closed()
-                    volume.acquire(is_joining=True)
-                    journal.info(f"{volume.name}: has joined the group, and is fenced")
+            has_array = True
+            self._check_keys()
+        self._has_array = has_array
 
     def update_maps(self) -> None:
-        """Complete the start's changes of the maps, follow growth, and add returning paths."""
+        """Complete the start's changes of the maps, and follow growth."""
         if not self._state.read().has_started:
             return
         problems = self._map_problems
         problems.begin_round()
 
-        # No volume's path may stay usable without the key while another volume waits for multipathd.
-        for volume in self.list_acquired():
-            with problems.reporting(f"{volume.name}: cannot fail a path"):
-                volume.fail_unregistered_paths()
-
-        for volume in self.list_acquired():
-            # The queueing comes first, because the removal of a path reloads the map with multipathd's own setting.
+        for volume in self.list_attached():
             with problems.reporting(f"{volume.name}: cannot update its multipath map"):
                 self._restore_queueing(volume.map)
-                volume.remove_unregistered_paths()
-
-            # These steps need the array and the key, and the check of the keys has reported if either is missing.
-            if volume.map in self._checked_maps:
+            if self._has_array:
                 with problems.reporting(f"{volume.name}: cannot follow its growth"):
                     volume.follow_growth()
                 with problems.reporting(f"{volume.name}: cannot add a path"):
-                    volume.register_returning_paths()
+                    volume.add_returning_paths()
 
     def _restore_queueing(self, multipath_map: MultipathMap) -> None:
         # A round can outlast the loss of the quorum disk, after which queued I/O would block the unmount.
@@ -140,32 +118,26 @@ class Upkeep:
             if volume := found or self._volumes.get(name):
                 volumes[name] = volume
             else:
-                self._key_problems.report(f"{name}: not fenced: {NOT_ATTACHED}")
+                self._group_problems.report(f"{name}: {NOT_ATTACHED}")
 
+        known_maps = self._state.read().maps
         present_maps = {volume.map for volume in volumes.values()}
         for volume in self._volumes.values():
             if volume.map not in present_maps:
                 self._state.save_departure(volume.map)
-                journal.info(f"{volume.name}: has left the group, and is no longer checked")
-        for multipath_map in self._state.read().departed_maps & present_maps:
-            self._state.save_return(multipath_map)
-
-        self._initial_maps &= present_maps  # Linux keeps a map even if another volume gets its LUN
+                journal.info(f"{volume.name}: has left the group")
+        for volume in volumes.values():
+            if volume.map not in known_maps:
+                self._state.save_map(volume.map)
+                journal.info(f"{volume.name}: has joined the group")
         self._volumes = volumes
 
-    def list_acquired(self) -> list[Volume]:
-        """Return the volumes on which this node has its key. Thread-safe."""
-        maps = set(self._state.read().maps) - self._lost_maps
-        return [volume for volume in self._volumes.values() if volume.map in maps and volume.map.exists]
-
-    @contextmanager
-    def _noting_loss(self, volume: Volume) -> Iterator[None]:
-        """Survive the loss of a volume that has joined later, unless it is the last. A new owner takes them all."""
-        try:
-            yield
-        except NotOwner:
-            is_last = all(each.map == volume.map for each in self.list_acquired())
-            if volume.map in self._initial_maps or is_last:
-                raise
-            self._lost_maps.add(volume.map)
-            journal.warn(f"{volume.name}: this node's key was removed; restart the resource to fence the volume again")
+    def _check_keys(self) -> None:
+        """Clear the keys once both arrays fence. Until then, raise NotOwner if another node has removed this one's."""
+        if not ownership.do_arrays_fence(self._quorum):
+            self.can_write(through_shim=True)  # a renewal at an array of 0.6.0 can win the disk back without the keys
+            return
+        for volume in self.list_attached():
+            if volume.map not in self._cleared_maps:
+                keys.clear(self._quorum, volume.find_shim_path())
+                self._cleared_maps.add(volume.map)

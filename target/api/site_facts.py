@@ -209,7 +209,10 @@ class VolumeFacts(Message, frozen=True, omit_defaults=True):
     is_file_deleted: bool = False
     """True if the array serves a file that has no name left, so that its data is lost when the array stops."""
     writes: tuple[HostWrites, ...] = ()
-    """The hosts that cannot write here. Others appear only if they have a key, or if the peer rejects their writes."""
+    """The hosts that cannot write here.
+
+    Others appear only if they have a key or have won the quorum disk, or if the peer rejects their writes.
+    """
     read_failure: ReadFailure | None = None
     store_problem: str = ""
     """The reason why the store has not been reopened since its handle died, or "" if that handle works."""

@@ -681,6 +681,7 @@ class HealthMonitor:
             return ()
 
         wanted = {nexus.initiator_name for nexus in unit.reservation.persistent.registrations}
+        wanted.add(unit.write_fence.winner)
         if at_peer is not None:
             wanted.update(at_peer.list_writers(WriteState.RETRYING, WriteState.REJECTED))
         return tuple(each for each in hosts if each.state is not WriteState.ADMITTED or each.host in wanted)

@@ -37,6 +37,7 @@ _CLUSTER = "tests/system/clusters/test_pacemaker_quorum.py::TestWithWitness"
 PREFIXES = {
     Suite.FAILOVER: (f"{_CLUSTER}::test_loss_of_the_owners_site", f"{_CLUSTER}::test_planned_stop"),
     Suite.FAULTS: (
+        f"{_CLUSTER}::test_queued_writes_of_a_former_owner",
         f"{_CLUSTER}::test_return_of_the_heartbeat",
         f"{_CLUSTER}::test_basic_fault",
         f"{_CLUSTER}::test_thawed_owner",
@@ -65,6 +66,7 @@ PREFIXES = {
         "tests/campaigns/simulation/",
     ),
     Suite.UPGRADE: (
+        "tests/upgrade/test_agent_keys.py",
         "tests/upgrade/test_paced_renewal.py",
         "tests/upgrade/test_peer_version.py",
         "tests/upgrade/test_upgrade.py",

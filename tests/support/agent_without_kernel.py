@@ -6,14 +6,12 @@ Usage: python -m tests.support.agent_without_kernel MODULE ACTION
 import os
 import runpy
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from multiprocessing.connection import Client
-from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from initiator_shim.resource_agent import linux
+from initiator_shim.resource_agent import device_mapper, linux
 
 
 def remote(name: str) -> Callable[..., Any]:
@@ -35,20 +33,12 @@ def make_members(methods: str, properties: str) -> dict[str, Any]:
     return members | {name: property(remote(name)) for name in properties.split()}
 
 
-@contextmanager
-def hold_exclusively(device: Path) -> Iterator[None]:
-    remote("claim")(device)
-    try:
-        yield
-    finally:
-        remote("unclaim")(device)
-
-
 if __name__ == "__main__":
     functions = make_members("_run _run_in_background _list_holders _read_size _read_mapping_name", "")
-    disk_members = make_members("execute reset find_map _rescan", "nexus is_online is_in_map identification_page")
+    disk_members = make_members("execute reset find_map _rescan", "session is_online is_in_map")
     with (
-        patch.multiple(linux, hold_exclusively=hold_exclusively, list_disks=remote("list_luns"), **functions),
+        patch.multiple(linux, list_disks=remote("list_luns"), **functions),
+        patch.multiple(device_mapper, **make_members("read_open_count send_message", "")),
         patch.multiple(linux.LinuxDisk, **disk_members),
         patch.multiple(linux.MultipathMap, **make_members("list_disks", "exists")),
         patch("syslog.syslog", remote("log")),

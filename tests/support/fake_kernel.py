@@ -4,6 +4,7 @@ import socketserver
 import threading
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
+from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from socket import socket
@@ -12,10 +13,8 @@ from typing import Any, NamedTuple
 
 from initiator_shim.device import Device
 from initiator_shim.initiator.session_errors import SessionError
-from initiator_shim.named_commands import build_command
 from initiator_shim.resource_agent.linux import LinuxDisk, MultipathMap
 from initiator_shim.resource_agent.ownership import DiskError, DiskReserved, NoSession
-from storage_model.standards.scsi_pages import VpdPage
 from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.arrays import Program
 from target.testing.harness.waiting import wait_until
@@ -26,7 +25,6 @@ from tests.support.quorum_sites import QUORUM_LUN, QuorumHost
 AGENT = "initiator_shim.resource_agent"
 CHALLENGE = f"{AGENT}.challenge"
 WAIT_SECONDS = 45.0
-_INQUIRY_83H = build_command("INQUIRY", page_code=VpdPage.DEVICE_IDENTIFICATION, read=1024).cdb
 
 
 class Devices(NamedTuple):
@@ -50,6 +48,14 @@ def _get_lun(device: Path) -> int:
     return int(device.name.rpartition("-")[2])
 
 
+def _try_reconnect(session: Device) -> bool:
+    try:
+        session.reconnect()
+    except SessionError:  # the shim has yet to reach its array
+        return False
+    return True
+
+
 class FakeKernel:
     """The state of one node. Tests change its attributes, and the agents' module ``linux`` calls its methods."""
 
@@ -61,13 +67,11 @@ class FakeKernel:
         self.holders: dict[Path, list[Path]] = {}
         self.mounted: set[Path] = set()
         self.opened: set[Path] = set()
-        self.claimed: set[Path] = set()
         self.removed_at_close: set[Path] = set()
         self.triggered: set[Path] = set()
         self.queueing: set[Path] = set()
         self.unqueued_by_multipathd: set[Path] = set()
         self.sizes: dict[Path, int] = {}
-        self.reservation_key = "none"
         self.multipathd_answers = threading.Event()
         self.multipathd_answers.set()
         self.before_command: Callable[[LinuxDisk, bytes], object] = lambda disk, cdb: None
@@ -79,7 +83,6 @@ class FakeKernel:
         self._other_site = other_site
         self._cleanup = cleanup
         self._sessions: dict[LinuxDisk, Device] = {}
-        self._pages: dict[LinuxDisk, bytes] = {}
         self._luns: dict[int, LinuxDisk] = {}
 
     def attach(self, lun: int, *, has_map: bool = True) -> None:
@@ -89,12 +92,16 @@ class FakeKernel:
             url = f"iscsi://127.0.0.1:{portal.port}/{portal.iqn}/{lun}"
             session = Device(url, self._host.iqn, chap=account, retry_unit_attention=True)
             self._sessions[disk] = self._cleanup.enter_context(session)
-            self._pages[disk] = self.execute(disk, _INQUIRY_83H, data_in_length=1024)
             if has_map:
                 self._rescan(disk)
                 self.sizes[devices.map] = self.sizes[disk.path]
                 self.in_map.add(disk)
         self._luns[lun] = devices.near
+
+    async def reconnect(self) -> None:
+        """Log in again on each path, as open-iscsi does after the restart of an array."""
+        for session in self._sessions.values():
+            await wait_until(partial(_try_reconnect, session), within=WAIT_SECONDS, what="a new login")
 
     async def run(self, action: str, module: str = AGENT, wrapper: Sequence[str] = ()) -> int:
         """Run an action as Pacemaker does, and return its exit status."""
@@ -148,14 +155,11 @@ class FakeKernel:
     def list_luns(self, portal: str) -> dict[int, LinuxDisk]:
         return dict(self._luns)
 
-    def nexus(self, disk: LinuxDisk) -> str:
-        return disk.path.name.replace("-", "/")
+    def session(self, disk: LinuxDisk) -> str:
+        return disk.path.name.partition("-")[0]
 
     def is_online(self, disk: LinuxDisk) -> bool:
         return disk not in self.offline
-
-    def identification_page(self, disk: LinuxDisk) -> bytes:
-        return self._pages[disk]
 
     def is_in_map(self, disk: LinuxDisk) -> bool:
         return disk in self.in_map
@@ -170,14 +174,6 @@ class FakeKernel:
         devices = Devices.of(_get_lun(multipath_map.path))
         return [devices.near, devices.far]
 
-    def claim(self, device: Path) -> None:
-        if device in self.mounted or self.holders.get(device) or LinuxDisk(device) in self.in_map:
-            raise DiskError(f"{device} is busy")
-        self.claimed.add(device)
-
-    def unclaim(self, device: Path) -> None:
-        self.claimed.discard(device)
-
     def _rescan(self, disk: LinuxDisk) -> None:
         capacity = self.execute(disk, READ_CAPACITY_10, data_in_length=8)
         self.sizes[disk.path] = (int.from_bytes(capacity[:4]) + 1) * int.from_bytes(capacity[4:])
@@ -190,6 +186,24 @@ class FakeKernel:
 
     def _read_mapping_name(self, device: Path) -> str:
         return device.name
+
+    # Device-mapper
+
+    def read_open_count(self, device: Path) -> int:
+        return len(self._list_holders(device)) + (device in self.mounted | self.opened)
+
+    def send_message(self, device: Path, message: str) -> None:
+        match message.split():
+            case "fail_path", path:
+                self.failed_paths.add(LinuxDisk(Path(path)))
+            case "reinstate_path", path:
+                self.failed_paths.discard(LinuxDisk(Path(path)))
+            case ["queue_if_no_path"]:
+                self.queueing.add(device)
+            case ["fail_if_no_path"]:
+                self.queueing.discard(device)
+            case _:
+                raise AssertionError(message)
 
     # Programs
 
@@ -207,7 +221,7 @@ class FakeKernel:
 
         mapping = Path("/dev/mapper", command[-1])
         disk = LinuxDisk(Path("/dev", command[-1]))
-        open_count = len(self._list_holders(mapping)) + (mapping in self.mounted | self.opened)
+        open_count = self.read_open_count(mapping)
         match command[:2]:
             case "multipathd", "add":
                 if self.sizes[disk.path] == self.sizes[Devices.of(_get_lun(disk.path)).map]:
@@ -224,18 +238,6 @@ class FakeKernel:
             case "multipathd", "disablequeueing":
                 self.queueing.discard(mapping)
                 self.unqueued_by_multipathd.add(mapping)
-            case "multipathd", "getprkey":
-                return self.reservation_key
-            case "dmsetup", "message" if "fail_path" in command:
-                self.failed_paths.add(LinuxDisk(Path(command[-1])))
-            case "dmsetup", "message" if "reinstate_path" in command:
-                self.failed_paths.discard(LinuxDisk(Path(command[-1])))
-            case "dmsetup", "message" if "queue_if_no_path" in command:
-                self.queueing.add(Path("/dev/mapper", command[2]))
-            case "dmsetup", "message" if "fail_if_no_path" in command:
-                self.queueing.discard(Path("/dev/mapper", command[2]))
-            case "dmsetup", "info":
-                return str(open_count)
             case "dmsetup", "remove" if open_count and "--deferred" in command:
                 self.removed_at_close.add(mapping)
             case "dmsetup", "remove":

@@ -5,7 +5,6 @@ challenger must wait.
 """
 
 import asyncio
-import sys
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -28,7 +27,8 @@ from target.testing.harness.arrays import Shim
 from target.testing.harness.processes import ROOT, free_port, running
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import RESERVE_6
-from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
+from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite
+from tests.upgrade.mixed_sites import MixedSites
 
 pytestmark = pytest.mark.slow
 
@@ -54,13 +54,6 @@ class SessionPath:
     def reset(self) -> None:
         reset = self._session.task_management(TaskFunction.LOGICAL_UNIT_RESET, QUORUM_LUN, timeout=TIMEOUT_SECONDS)
         asyncio.run_coroutine_threadsafe(reset, self._loop).result()
-
-
-class MixedSites(ManagedSites):
-    """Sites that are each set up by the code in their own ``root``."""
-
-    async def _set_up(self, site: ManagedSite, verb: str, *arguments: str) -> None:
-        await site.set_up(verb, *arguments, program=("env", f"--chdir={site.root}", sys.executable, "-m", "target"))
 
 
 class Cluster:

@@ -102,9 +102,9 @@ def assess_clusters(views: Sequence[VolumeView]) -> Iterator[tuple[ClusterHealth
 
 
 def _detect_remote_owner(node: _Node, data: Sequence[VolumeView]) -> _Node:
-    """Return ``node`` as the owner if it uses its key on one of the volumes ``data`` at the other site's primary.
+    """Return ``node`` as the owner if it writes to one of the volumes ``data`` at the other site's primary.
 
-    The key alone would prove nothing, because a node keeps it when its service stops.
+    The last win alone would prove nothing, because a node stays the winner when its service stops.
     """
     for view in data:
         replica = view.remote if node.site == view.site else view.volume

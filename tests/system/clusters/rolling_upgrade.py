@@ -40,9 +40,3 @@ async def _install_from(node: Node, source: str, release: str) -> None:
         systemctl daemon-reload
     """)
     assert f"pairvol {release}" in await node.run("pairvol --version")
-
-
-async def upgrade_each_site(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
-    for node in (standby, owner):
-        await cluster.until_whole()
-        await cluster.follow("Upgrade each site", as_node1=node)

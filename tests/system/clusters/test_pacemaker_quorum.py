@@ -42,19 +42,13 @@ from tests.system.clusters.quorum_cluster import (
     nodes_with_storage,
 )
 from tests.system.clusters.records import Disruption, missing, twice
-from tests.system.clusters.rolling_upgrade import PreviousCluster, upgrade_each_site
+from tests.system.clusters.rolling_upgrade import PreviousCluster
 from tests.system.clusters.two_machines import empty_machines, set_up_cluster
 
 pytestmark = [pytest.mark.system, pytest.mark.asyncio(loop_scope="module")]
 
 AGENT = "/usr/lib/ocf/resource.d/pairvol/quorum"
-AGENT_WITHOUT_FENCING = """\
-#!/usr/local/lib/pairvol/bin/python
-from initiator_shim.resource_agent import __main__, ownership
-ownership.acquire = lambda quorum, volume, key: volume.other_paths
-ownership.fence_others = lambda *_: None
-raise SystemExit(__main__.main())
-"""
+QUORUM_DISK = "/dev/pairvol/quorum"
 LOST_CHALLENGE = re.compile(r"Result of start operation for challenge on .*another node defends")
 FAILED_START = re.compile(r"Result of start operation for \w+ on \w+: (?!ok|OK)")
 DISTURBANCE = re.compile(r"Result of stop operation|shop.service|I/O error,? (on )?dev dm-|EXT4-fs error")
@@ -87,9 +81,9 @@ async def until_both_paths(cluster: QuorumCluster, node: Node) -> None:
 
 
 async def until_registered(cluster: QuorumCluster, owner: Node) -> None:
-    """Wait until the owner's map has both paths, and each has the key."""
-    await owner.until(f"sg_persist --read-keys {cluster.device} | grep ' 2 registered'")
+    """Wait until the owner's map has both paths, and multipathd has registered each as usable."""
     await until_both_paths(cluster, owner)
+    await owner.until(f"[ $(dmsetup status $(realpath {cluster.device}) | grep -oE '[0-9]:[0-9]+ A ' | wc -l) = 2 ]")
 
 
 async def assert_fenced(cluster: QuorumCluster, node: Node) -> None:
@@ -439,8 +433,51 @@ async def check_plans(cluster: QuorumCluster) -> None:
     assert [name for name, action, _ in actions if action == "start"] == ["quorum", "files", "server"]
 
 
+async def queue_writes_and_freeze(cluster: QuorumCluster, owner: Node, target: str, device: str) -> None:
+    """Freeze ``owner`` while 1 MiB of random data for the start of ``target`` is queued in ``device``."""
+    await cluster.sites.unplug_host(owner.site)
+    await owner.run(f"""
+        for block in $(seq 0 15); do
+            systemd-run --quiet --slice=queued dd if=/dev/urandom of={target} bs=64k seek=$block count=1 \\
+                oflag=direct conv=notrunc,nocreat
+        done
+        volume=/sys/block/$(basename $(realpath {device}))
+        until read -r _ writes <$volume/inflight && [ $writes -ge 16 ]; do sleep 0.1; done
+    """)
+    owner.guest.send_signal(signal.SIGSTOP)
+    await cluster.sites.repair_cables()
+
+
 class TestWithWitness:
     sites = EmptySites
+
+    async def test_queued_writes_of_a_former_owner_never_land_without_the_agent(self, cluster: QuorumCluster) -> None:
+        """This comes first, while the nodes have only the setup of ``quorum-disk.md``."""
+        former, winner = cluster.nodes
+        data = cluster.device
+        reserve, release = (f"sg_raw {QUORUM_DISK} {code} 0 0 0 0 0" for code in (16, 17))
+        check_data = f"dd if={data} bs=1M count=1 iflag=direct status=none | cmp - <(yes | head -c 1M)"
+        await former.until(reserve)
+        await former.run(f"dd if={data} of=/root/start bs=1M count=1 iflag=direct")
+        await queue_writes_and_freeze(cluster, former, data, data)
+
+        try:
+            await winner.run(f"sg_reset --device --no-esc {QUORUM_DISK}")
+            await winner.until(reserve)
+            await winner.run(f"dd if=<(yes) of={data} bs=1M count=1 iflag=fullblock oflag=direct")
+        finally:
+            former.guest.send_signal(signal.SIGCONT)
+        await former.until("! pgrep -x dd")
+        await winner.run(check_data)
+
+        await winner.until(release)
+        await assert_fenced(cluster, former)
+        await former.until(reserve)
+        await former.run(f"sync; {check_data}")
+        await assert_fenced(cluster, winner)
+
+        await former.run(f"dd if=/root/start of={data} bs=1M oflag=direct")  # the other tests need the file system
+        await former.until(release)
 
     async def test_agent_passes_the_ocf_checks(self, cluster: QuorumCluster) -> None:
         agent = "--class ocf --provider pairvol --agent quorum"
@@ -658,17 +695,7 @@ async def thaw_owner_with_queued_writes(cluster: QuorumCluster, owner: Node, sta
     """Overwrite a file in place, so that a late write would change it even without a commit of the journal."""
     await owner.run("dd if=/dev/zero of=/srv/shop/queued bs=64k count=16 conv=fsync")
     async with heartbeat_cut(cluster):
-        await cluster.sites.unplug_host(owner.site)
-        await owner.run("""
-            for block in $(seq 0 15); do
-                systemd-run --quiet --slice=queued dd if=/dev/urandom of=/srv/shop/queued bs=64k seek=$block count=1 \\
-                    oflag=direct conv=notrunc,nocreat
-            done
-            volume=/sys/block/$(basename $(realpath /dev/shop/files))
-            until read -r _ writes <$volume/inflight && [ $writes -ge 16 ]; do sleep 0.1; done
-        """)
-        owner.guest.send_signal(signal.SIGSTOP)
-        await cluster.sites.repair_cables()
+        await queue_writes_and_freeze(cluster, owner, "/srv/shop/queued", "/dev/shop/files")
         await cluster.until_writing(standby)
 
         owner.guest.send_signal(signal.SIGCONT)
@@ -821,14 +848,24 @@ class TestWithPcsAndStonith:
         assert (await check_fault(cluster, fault, record_property)).restarts == restarts
 
 
+async def upgrade_each_site(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    await cluster.follow("Upgrade each site", as_node1=standby)
+    await cluster.until_whole()
+    await assert_fenced(cluster, standby)
+
+    await cluster.follow("Upgrade each site", as_node1=owner)
+    assert "fenced with a reservation key" in standby.journal, "the service has moved after both arrays were upgraded"
+
+
 @pytest.mark.usefixtures("require_root")
 async def test_rolling_upgrade_loses_no_record_and_keeps_the_failover(
     tmp_path_factory: pytest.TempPathFactory, record_property: Report
 ) -> None:
     async with empty_machines(tmp_path_factory.mktemp("old")) as sites:
         cluster = await set_up_cluster(sites, PreviousCluster)
-        for step in (upgrade_each_site, cut_owners_power):
-            assert (await check_fault(cluster, step, record_property)).restarts == 1
+        assert (await check_fault(cluster, upgrade_each_site, record_property)).restarts == 1
+        await cluster.nodes[0].until(f"sg_persist --read-keys {cluster.device} | grep 'NO registered'")
+        assert (await check_fault(cluster, cut_owners_power, record_property)).restarts == 1
 
 
 async def measure_outage(cluster: QuorumCluster, fault: Fault) -> Disruption:
@@ -870,12 +907,18 @@ async def test_outages_beside_drbd(tmp_path_factory: pytest.TempPathFactory, rec
             assert disruption.restarts == (fault in failovers)
 
 
+class SitesWithoutFencing(EmptySites):
+    async def _begin(self) -> None:
+        for machine in self.arrays.values():
+            machine.array.module = "tests.campaigns.chaos.quorum.bad_array"
+            machine.array.arguments.insert(0, "data-not-fenced")
+        await super()._begin()
+
+
 class TestMutant:
-    sites = EmptySites
+    sites = SitesWithoutFencing
 
     async def test_thawed_owner_overwrites_records_without_fencing(self, cluster: QuorumCluster) -> None:
-        for node in cluster.nodes:
-            await node.write_file(AGENT, AGENT_WITHOUT_FENCING)
         await cluster.set_up_cluster()
         owner, standby = await cluster.until_whole()
         with pytest.raises(AssertionError, match="is not fenced"):

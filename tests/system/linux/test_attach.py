@@ -292,7 +292,7 @@ async def test_script_sets_up_moves_and_removes_a_shim(sites: ClusterSites, node
     await set_up(sites, node, "--group", "shop")
     assert await count_paths(node, "data") == 2
 
-    # The resource agent keeps a path without its key out of the map.
+    # The resource agent keeps a path that cannot grow out of the map.
     use = "exec 5</dev/pairvol/data"
     show_state = "iscsiadm -m session; systemctl show -p MainPID pairvol-shim"
     state = await node.run(show_state)

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from initiator_shim.resource_agent.linux import LinuxDisk, hold_exclusively
+from initiator_shim.resource_agent.linux import LinuxDisk
 from initiator_shim.resource_agent.ownership import DiskError, DiskReserved, NoSession
 from storage_model.standards.scsi_task import ScsiStatus
 
@@ -72,14 +72,3 @@ def test_failed_command_raises_the_error_of_its_cause(
 def test_missing_device_counts_as_a_lost_session(tmp_path: Path) -> None:
     with pytest.raises(NoSession, match=os.strerror(errno.ENOENT)):
         LinuxDisk(tmp_path / "sda").execute(CDB)
-
-
-def test_device_that_cannot_be_held_is_reported_with_the_fix(monkeypatch: pytest.MonkeyPatch) -> None:
-    def open_busy_device(path: Path, flags: int) -> int:
-        assert flags & os.O_EXCL
-        raise OSError(errno.EBUSY, os.strerror(errno.EBUSY))
-
-    with monkeypatch.context() as patch:
-        patch.setattr(os, "open", open_busy_device)
-        with pytest.raises(DiskError, match=r"unmount it.* busy: /dev/sda"), hold_exclusively(Path("/dev/sda")):
-            pytest.fail("a busy device was held")
