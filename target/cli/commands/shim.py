@@ -4,7 +4,6 @@ import argparse
 import asyncio
 import re
 import socket
-import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,7 +11,7 @@ from initiator_shim import tracing
 from initiator_shim.chap_arguments import add_chap_arguments, load_chap_credentials
 from initiator_shim.config import DEFAULT_DEADLINE_SECONDS, DEFAULT_LISTEN, ShimConfig, TraceLevel
 from initiator_shim.port_holder import hold_port
-from initiator_shim.resource_agent.ocf import find_metadata
+from initiator_shim.resource_agent.launcher import AGENT_MODULES, render_launcher
 from initiator_shim.service import run, serve_shim
 from storage_model import checksum
 from storage_model.errors import UserError
@@ -25,7 +24,6 @@ from storage_model.process.secret_files import read_secret_file
 from storage_model.process.service import configure_logging
 from storage_model.process.standard_streams import non_blocking_streams
 from storage_model.process.user_files import require_text
-from storage_model.shell import format_command
 from target.api.prompt import read_token
 from target.cli.systemd import INSTALLED_UNITS, SHIM_SERVICE, install_file
 from target.command_line.command import LocalCommand
@@ -40,7 +38,6 @@ _PACEMAKER_ORDER = """\
 After=pairvol-shim.service open-iscsi.service iscsi.service multipathd.service
 """
 _AGENT_DIRECTORY = Path("/usr/lib/ocf/resource.d/pairvol")
-_AGENT_MODULES = {"quorum": "initiator_shim.resource_agent", "challenge": "initiator_shim.resource_agent.challenge"}
 
 _EPILOG = """\
 The script of pairvol host add --script runs this command, and plain host add prints it with its token. An array with
@@ -159,8 +156,8 @@ def _install_service(config: ShimConfig, *, is_quiet: bool) -> None:
 
     has_new_token = install_file(_SERVICE_TOKEN, config.token.encode(), mode=0o600)
     has_new_settings = install_file(_SERVICE_SETTINGS, _render_settings(config, is_quiet=is_quiet))
-    for name, module in _AGENT_MODULES.items():
-        install_file(_AGENT_DIRECTORY / name, _render_launcher(name, module), mode=0o755)
+    for kind in AGENT_MODULES:
+        install_file(_AGENT_DIRECTORY / kind, render_launcher(kind), mode=0o755)
     install_file(_PACEMAKER_DROP_IN, _PACEMAKER_ORDER)
 
     SHIM_SERVICE.start(should_restart=has_new_token or has_new_settings)
@@ -171,16 +168,6 @@ async def _try_token(config: ShimConfig) -> None:
     """Raise UserError if the array refuses the shim, so that a wrong token cannot replace one that works."""
     async with serve_shim(replace(config, listen=Address(config.listen.host, 0))):
         pass
-
-
-def _render_launcher(name: str, module: str) -> str:
-    """Return the script of a resource agent. Pacemaker reads the metadata for each start, so that needs no Python."""
-    return format_command(
-        '#!/bin/sh\n[ "$1" = meta-data ] && exec cat {}\nexec {} -I -m {} "$@"\n',
-        find_metadata(name),
-        sys.executable,
-        module,
-    )
 
 
 def _render_settings(config: ShimConfig, *, is_quiet: bool) -> str:
