@@ -208,7 +208,9 @@ def _find_takeover(view: VolumeView) -> Fix | None:
         return None
 
     request = advise(TAKEOVER, status.group_name or status.pair_name)
-    condition = f"If the volume at {view.peer} is lost" if view.link.is_up else f"If {view.peer} is certainly off"
+    # A host that keeps running would continue with its cache on a replica that may lack its latest writes.
+    condition = f"Stop the hosts that have used {view.peer}. "
+    condition += f"If the volume at {view.peer} is lost" if view.link.is_up else f"If {view.peer} is certainly off"
 
     # A takeover affects the whole group, so the worst member decides which loss the operator must accept.
     members = [each for each in view.group if each.role is not PairRole.SMPL]

@@ -69,6 +69,7 @@ class _Advice:
 
 def _holds(installation: Installation, condition: str, is_only_choice: bool, lost_site: str) -> bool:
     """Return True if the operator knows that ``condition`` is true. An unknown "If" is false."""
+    condition = re.sub(r"^Stop the hosts that have used \w+\. ", "", condition)  # a drill's hosts have no cache
     if source := re.search(r"keep the data of (\w+)", condition):
         return is_only_choice or source[1] == installation.good_site
     if disk := re.match(r"If the (?:disk|volume|store) at (\w+) is lost", condition):

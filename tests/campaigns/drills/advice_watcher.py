@@ -102,7 +102,7 @@ class AdviceWatcher:
         site = self._shop.get_site(named[1]) if named else reporter
 
         for line in re.findall(r"(?:^|&& )pairvol (.*?)(?= &&|$)", fix.command):
-            if fix.condition.startswith("If") and line.startswith(excuses):
+            if re.search(r"(^|\. )If ", fix.condition) and line.startswith(excuses):
                 self._excused[site, line] = None
             elif await self._is_destructive(site, line):
                 text = f"health at {reporter.site} advises to discard data: {fix.condition}: {line}"

@@ -114,7 +114,7 @@ def test_loss_of_peer_and_witness_is_no_service_with_a_conditional_takeover() ->
         "  witness   192.0.2.9:2379 has refused connections since 01:40:00",
         "  db        hosts are refused at paris since 03:12:09;"
         " this replica may be stale, if berlin has continued alone",
-        "  If berlin is certainly off: pairvol pair takeover shop",
+        "  Stop the hosts that have used berlin. If berlin is certainly off: pairvol pair takeover shop",
     ]
     assert Health.from_json(health.as_json()) == health
 
