@@ -51,6 +51,11 @@ async def check_state_is_served(sites: UpgradeSites, expected: Expected) -> None
         assert await sites.observe(berlin, lun) == view
     assert (await berlin.status(ACTIVE_PASSIVE)).differing_bytes == expected.dirty_bytes == 3 * REGION_BYTES
 
+    # The split secondary has old data, which hosts get only on request.
+    assert await sites.node.read(paris, ACTIVE_PASSIVE) is None
+    await sites.run(berlin, "pair split ap --readable")
+    assert await sites.node.read(paris, ACTIVE_PASSIVE) is not None
+
     # Only the dirty bits can bring the latest writes to paris.
     await sites.run(berlin, "pair resync ap")
     await sites.until_healthy()
@@ -148,6 +153,9 @@ async def check_rolling_upgrade(
             await until_written()
             await active_active.verify(site)
             await active_passive.verify(other)
+            if site is first:  # the previous release must not get the field of a readable split
+                await sites.run(site, "cci pairsplit ap")
+                await sites.run(site, "pair resync ap --wait")
             await sites.run(site, f"volume add new-{site.site} 1M --active-active")
             if site is first is sites.berlin:  # each version confirms a loss that the other has planned
                 for here, there in ((site, other), (other, site)):
