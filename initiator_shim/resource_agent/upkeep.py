@@ -77,7 +77,7 @@ class Upkeep:
         return bool(volumes) and all(volume.can_write(through_shim=through_shim) for volume in volumes)
 
     def follow_group(self) -> None:
-        """Find the volumes that have joined or left the group. Raises NotOwner."""
+        """Find the volumes that have joined or left the group, and check their keys and paths. Raises NotOwner."""
         if not self._state.read().has_started:
             return
         self._group_problems.begin_round()
@@ -87,6 +87,8 @@ class Upkeep:
             self._update_volumes()
             has_array = True
             self._check_keys()
+            for volume in self.list_attached():
+                volume.avoid_lost_site()
         self._has_array = has_array
 
     def update_maps(self) -> None:

@@ -39,8 +39,16 @@ class Volume:
         self.map.enable_queueing()
         with contextlib.suppress(DiskError):  # multipathd is reloading the map, and sets the states itself
             self.select_shim_path()
-            for disk in self._list_other_paths():
-                self.map.set_usable(disk, is_usable=False)
+            self._fail_other_paths()
+
+    def avoid_lost_site(self) -> None:
+        """Keep I/O off the paths to a disconnected peer. Each reload of the map makes the kernel use them again."""
+        if not ownership.is_link_up(self._quorum) and ownership.is_at_primary(self._find_shim_disk()):
+            self._fail_other_paths()
+
+    def _fail_other_paths(self) -> None:
+        for disk in self._list_other_paths():
+            self.map.set_usable(disk, is_usable=False)
 
     def can_write(self, *, through_shim: bool) -> bool:
         """Return True if this node can write on the shim's path, or else on another. Raises only NotOwner."""
