@@ -320,9 +320,12 @@ def is_unreadable(view: VolumeView, volume: VolumeFacts) -> bool:
     is_gone = bool(volume.store_problem) and state is PairState.SMPL
     do_reads_fail = volume.read_failure is not None and volume.read_failure.is_whole_disk
 
-    # Only a pair that is in sync reads the data from the other site instead.
+    # The data is read from the other site instead if the pair is in sync, or by a stale active/active replica.
     is_in_sync = view.is_replicating and state is PairState.PAIR
-    return volume.service is Service.READ_WRITE and (is_gone or do_reads_fail) and not is_in_sync
+    other = view.remote if volume is view.volume else view.volume
+    is_stale = not volume.is_current and other is not None and other.is_current and other.read_failure is None
+    is_forwarding = is_stale and view.status is not None and view.status.is_active_active
+    return volume.service is Service.READ_WRITE and (is_gone or do_reads_fail) and not (is_in_sync or is_forwarding)
 
 
 def _report_read_failure(view: VolumeView, site: str, volume: VolumeFacts, failure: ReadFailure) -> Finding:

@@ -437,6 +437,14 @@ def test_unreadable_disk_of_the_only_current_replica_is_no_service_and_is_not_re
     assert health.volumes[0].service[0] is Service.REFUSED
 
 
+def test_unreadable_disk_of_a_site_that_forwards_its_reads_is_only_a_risk() -> None:
+    unreadable = with_volume(BERLIN, replace(DB, is_current=False, read_failure=ReadFailure(0, is_whole_disk=True)))
+    health = evaluate(PARIS, unreadable, replace(MIRRORED, state=PairState.PSUE, is_active_active=True))
+
+    assert health.format_headline().startswith("AT RISK") and Kind.DISK_UNREADABLE in kinds(health)
+    assert health.volumes[0].service == (Service.READ_WRITE, Service.READ_WRITE)
+
+
 @pytest.mark.parametrize("read_failure", [None, ReadFailure(0, is_whole_disk=True)])
 def test_unreplicated_volume_whose_store_is_gone_is_no_service(read_failure: ReadFailure | None) -> None:
     gone = replace(DB, pair="", store_problem="db.img: Stale file handle", read_failure=read_failure)
