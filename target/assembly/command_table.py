@@ -21,6 +21,7 @@ from target.management.commands import (
     site,
     snapshot_schedules,
     snapshots,
+    unfence,
     volume_facts,
     witness,
 )
@@ -70,6 +71,7 @@ _MODULES = (
     snapshot_schedules,
     site,
     snapshots,
+    unfence,
     witness,
     *BACKUP_MODULES,
 )

@@ -101,6 +101,15 @@ class TakeoverRequest(PairsRequest, frozen=True):
     owner: str | None = None
 
 
+class UnfenceRequest(Request, frozen=True):
+    name: str
+    """The group, or one of its volumes."""
+
+
+class UnfenceResult(Message, frozen=True):
+    group: str
+
+
 class WaitRequest(PairsRequest, frozen=True):
     state: WaitState = "in-sync"
     timeout: Annotated[float, Meta(ge=0)] | None = None
@@ -180,6 +189,7 @@ PAIR_SPLIT = CommandSpec("pair split", SplitRequest, PairResult)
 PAIR_RESYNC = CommandSpec("pair resync", ResyncRequest, PairResult)
 PAIR_SWAP = CommandSpec("pair swap", SwapRequest, PairResult)
 PAIR_TAKEOVER = CommandSpec("pair takeover", TakeoverRequest, PairResult)
+PAIR_UNFENCE = CommandSpec("pair unfence", UnfenceRequest, UnfenceResult)
 PAIR_THROTTLE = CommandSpec("pair throttle", ThrottleRequest, ThrottleResult)
 PAIR_WAIT = CommandSpec("pair wait", WaitRequest, PairResult, is_read_only=True)
 PAIR_USAGE = CommandSpec("pair usage", UsageRequest, PairUsage, is_read_only=True)

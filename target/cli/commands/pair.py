@@ -11,6 +11,7 @@ from target.api.commands.pair import (
     PAIR_SWAP,
     PAIR_TAKEOVER,
     PAIR_THROTTLE,
+    PAIR_UNFENCE,
     PAIR_WAIT,
     VOLUME_VERIFY,
     PairResult,
@@ -19,6 +20,7 @@ from target.api.commands.pair import (
     TakeoverRequest,
     ThrottleRequest,
     ThrottleResult,
+    UnfenceResult,
     VolumeVerify,
     WaitState,
 )
@@ -59,6 +61,13 @@ hosts of this site race for it, unless you name the winner with --owner.
 
 example:
   pairvol pair takeover cluster"""
+_UNFENCE_EPILOG = """\
+Only the host that has last won an active/passive quorum disk can write to the disk's group. Run this at either site if
+another host must write, as for a restore of files or after the cluster has been retired. First stop the cluster, and
+unmount its volumes on all nodes. The next win of the disk fences the other hosts again.
+
+example:
+  pairvol pair unfence shop --accept data:shop"""
 _THROTTLE_EPILOG = """\
 Each volume of a group gets this limit, in place of its --copy-rate or that of the site. The lowest limit is 64K.
 
@@ -126,6 +135,14 @@ def _add_takeover_arguments(parser: argparse.ArgumentParser) -> None:
 def _build_takeover_request(args: argparse.Namespace) -> TakeoverRequest:
     parse_owner(args.owner)
     return TakeoverRequest(args.name, args.single, args.incomplete, args.owner)
+
+
+def _add_unfence_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME", help="name of the group, or of one of its volumes")
+
+
+def _format_unfenced(result: UnfenceResult) -> str:
+    return f"all hosts can write to group {result.group} until the next win of its quorum disk"
 
 
 def _add_throttle_arguments(parser: argparse.ArgumentParser) -> None:
@@ -249,6 +266,14 @@ COMMANDS = [
         epilog=_TAKEOVER_EPILOG,
         sites=SiteRule.CHOSEN,
         replaced_options={**_CCI_OPTIONS, **_SITE_ADVICE, "--yes-i-know": "--accept"},
+    ),
+    array_command(
+        PAIR_UNFENCE,
+        "let all hosts write to the group of a quorum disk, until its next win",
+        _format_unfenced,
+        _add_unfence_arguments,
+        epilog=_UNFENCE_EPILOG,
+        sites=SiteRule.ANY,
     ),
     array_command(
         PAIR_THROTTLE,

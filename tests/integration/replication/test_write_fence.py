@@ -215,6 +215,34 @@ def test_paced_renewal_does_not_win_the_disk_back_from_another_host(pair, node) 
     assert old.quorum.send(RESERVE_6).is_good
 
 
+@pytest.mark.parametrize("site_name", ["a", "b"])
+def test_confirmed_command_lifts_the_fence_of_a_stopped_cluster_until_the_next_win(pair, node, site_name) -> None:
+    site = getattr(pair, site_name)
+    old, new = node(pair.a, "old"), node(pair.a, "new")
+    hand_over(old, new)
+    unfence = "pair", "unfence", "cluster", "--accept", "data:cluster"
+    assert f"{new.name} still owns the quorum disk" in site.pairvol(*unfence, check=False).stderr
+
+    new.quorum.close()  # a retired cluster sends no RELEASE
+    pair.wait_until_armed()
+    assert f"Only {new.name} can write to group cluster" in site.pairvol("status", check=False).stdout
+    assert "--accept data:cluster" in site.pairvol(*unfence[:3], check=False).stderr
+    assert old.write(pair.a) is CONFLICT
+
+    site.pairvol(*unfence)
+    assert "can write" not in site.pairvol("status", check=False).stdout
+    pair.wait_until_protected()
+    pair.a.kill()
+    pair.wait_until(lambda: old.write(pair.b) is GOOD)
+
+    third = node(pair.b, "third")
+    third.win()
+    assert old.write(pair.b) is CONFLICT
+    third.quorum.release()
+    pair.b.pairvol(*unfence)
+    assert old.write(pair.b) is GOOD, "an array that has taken over lifts the fence alone"
+
+
 async def test_hand_written_group_is_fenced_but_a_pair_outside_it_is_not(tmp_path: Path) -> None:
     async with cluster(tmp_path, PairSpec("data0", group="g"), PairSpec("data1"), group="g") as sites:
         assert (await sites.host_b.execute(QUORUM, RESERVE_6)).status == GOOD

@@ -175,6 +175,7 @@ NOT_INTERRUPTED = {
     **dict.fromkeys(("pair throttle", "site reconnect", "config reload", "fault", "job cancel"), _NOT_STORED),
     "host reattach": "each site acts alone, and health advises a repetition at a site that has missed it",
     **dict.fromkeys(("volume verify", "volume unreserve"), "it changes no configuration"),
+    "pair unfence": "it is one commit of a pair, and needs a host that has won through a shim",
     "volume activate": "it needs Ceph",
 }
 """The changing commands that have no invocation, each with the reason."""
