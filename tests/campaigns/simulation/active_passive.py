@@ -57,7 +57,7 @@ class ActivePassiveCluster:
         self.features = features = sites.features
         self.arrays = a, b = sites.arrays
         serials = (a.serial, b.serial)
-        self.ledger = Ledger(self.journal, serials, features.pairs)
+        self.ledger = Ledger(self.journal, serials, features.pairs, features.group)
         self.registers = Registers(
             self.journal,
             serials,

@@ -33,7 +33,12 @@ class Decided:
 class Ledger:
     """The true history of epochs. Listeners in ``decided`` receive (pair, previous epoch, new epoch) in order."""
 
-    def __init__(self, journal: Journal, serials: tuple[str, str], pairs: tuple[str, ...]) -> None:
+    def __init__(
+        self, journal: Journal, serials: tuple[str, str], pairs: tuple[str, ...], group: tuple[str, ...] = ()
+    ) -> None:
+        self._fenced_pairs = group if "quorum0" in group else ()
+        self._winners = {serial: [(0.0, "")] for serial in serials}
+        """The winners of the quorum disk that each array has saved, each with the time of that save."""
         self._journal = journal
         self._serials = serials
         self._records = {(pair, serial): PairRecord() for pair in pairs for serial in serials}
@@ -94,7 +99,22 @@ class Ledger:
     def on_rollback(self, serial: str, records: Mapping[str, PairRecord]) -> None:
         """Register that an array was restored to these records. Its earlier votes still count."""
         for pair, record in records.items():
-            self._records[pair, serial] = record
+            self._store(serial, pair, record)
+
+    def _store(self, serial: str, pair: str, record: PairRecord) -> None:
+        self._records[pair, serial] = record
+        winner = record.find_sole_writer(serial)
+        if pair == "quorum0" and winner != self._winners[serial][-1][1]:
+            self._winners[serial].append((self._journal.clock(), winner))
+
+    def may_be_fenced(self, pair: str, serial: str, nexus: ITNexus, begin: float) -> bool:
+        """Return True if another host's win may have excluded ``nexus`` from ``pair`` at any time since ``begin``.
+
+        An array applies a record some time after it is durable, so the winner before that counts too.
+        """
+        winners = self._winners[serial]
+        first = max(0, sum(since < begin for since, _ in winners) - 2)
+        return pair in self._fenced_pairs and any(name not in ("", nexus.initiator_name) for _, name in winners[first:])
 
     def saved(self, serial: str, pair: str, record: PairRecord) -> None:
         """Check and register a pair record that has become durable."""
@@ -105,7 +125,7 @@ class Ledger:
             self._journal.violated(
                 Invariant.EPOCH_AGREEMENT, f"{pair}: array {serial} rolled back to epoch {record.committed.epoch}"
             )
-        self._records[pair, serial] = record
+        self._store(serial, pair, record)
         if record.committed.epoch > before.committed.epoch:
             if self._is_lone_race(serial, pair, before, record):  # first, because it must not use up a takeover
                 self._go_alone(serial, pair, record.committed)
