@@ -9,7 +9,7 @@ from storage_model.shell import format_command
 from target.demo.sites import DATA, QUORUM, DemoSite, Sites
 
 
-def print_instructions(sites: Sites) -> None:
+def print_instructions(sites: Sites, *, has_quorum_disk: bool) -> None:
     """Print sample commands for the running sites, the logins of their hosts, and the addresses of the web UIs."""
     berlin = _format_program(sites.berlin)
     luns = ", ".join(f"{volume.lun} is {volume.name}" for volume in (QUORUM, DATA))
@@ -17,12 +17,13 @@ def print_instructions(sites: Sites) -> None:
 
     transcript.begin_section(
         "Both sites stay up",
-        "The demo's hosts have logged out. Run any command in another terminal; the last one admits your initiator:",
+        "The demo's hosts have logged out. Run any command in another terminal; host add admits your initiator:",
     )
     transcript.print_commands(
         f"{berlin} status",
         f"{_format_program(sites.paris)} events",
         f"{berlin} host add iqn.2026-11.org.example:mine --volume data",
+        *([f"{berlin} pair unfence cluster --accept data:cluster"] if has_quorum_disk else []),
     )
 
     transcript.print("", f"Or log in as one of the demo's hosts, through its shim. LUN {luns}.")

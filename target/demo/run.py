@@ -72,7 +72,7 @@ async def _run(options: Options, directory: Path) -> None:
         transcript.summarize()
 
         if options.should_keep:
-            print_instructions(sites)
+            print_instructions(sites, has_quorum_disk=options.has_shims)
             with suppress(asyncio.CancelledError):  # Ctrl-C is the normal end
                 await asyncio.Future()
 

@@ -55,7 +55,8 @@ class WriteFence:
         if name in self._logged or len(self._logged) >= MAX_LOGGED_HOSTS:
             return
         self._logged.add(name)
-        log.warning(
+        log.log(
+            logging.WARNING if is_event else logging.INFO,
             "LUN %d: RESERVATION CONFLICT for %s from %s: the host is fenced, because %s has last won the group's"
             " quorum disk; it can write after its own win, or after pairvol pair unfence",
             lun,

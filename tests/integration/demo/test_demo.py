@@ -102,6 +102,7 @@ def test_demo_fits_two_screens_and_keeps_usable_sites(tmp_path: Path) -> None:
         all_events = run_printed(f"{events_command.strip()} -v")
         assert not re.search(r"resync.*refused", all_events), all_events
         assert "--script" in run_printed(demo.read_until(" host add "))
+        assert "all hosts can write" in run_printed(demo.read_until(" pair unfence "))
         with open_printed(demo.read_until("iscsi://")) as berlin, open_printed(demo.read_until("iscsi://")) as paris:
             assert berlin.send("RESERVE(6)").is_good
             assert not paris.send("RESERVE(6)").is_good

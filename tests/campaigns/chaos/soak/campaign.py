@@ -34,7 +34,7 @@ _QUIET_SECONDS = 8.0
 _SNAPSHOT_EXISTS = "already has a snapshot"
 """The documented result of a repeated ``snapshot create``, if the interrupted one has completed."""
 _ROUNDS_PER_RESTORE = 8
-_RESTORES = (("db", "shop", "restored"), ("data", "cluster", "restored-data"))
+_RESTORES = (("db", "shop", "restored"), ("data", "files", "restored-data"))
 """Each volume with its group, and its name after ``backup restore GROUP --as restored``."""
 
 T = TypeVar("T")

@@ -22,8 +22,8 @@ VAULT = "oslo"
 ADDRESSES = {"berlin": "192.0.2.1", "paris": "192.0.2.2", VAULT: "192.0.2.7", "witness": WITNESS_ADDRESS}
 HOSTS = {"node1": "berlin", "node2": "paris"}
 """The hosts, each with the site that is near it."""
-VOLUMES = {"db": "--active-active --group shop", "data": "--active-passive --group cluster"}
-"""The volumes to which both hosts write, with their options. The quorum disk is in the group ``cluster``."""
+VOLUMES = {"db": "--active-active --group shop", "data": "--active-passive --auto-failover --group files"}
+"""The volumes to which both hosts write, with their options. The quorum disk would fence one in its group."""
 VOLUME_MIB = len(HOSTS) * RING_BYTES >> 20
 _API_SECONDS = 30.0
 
@@ -90,14 +90,14 @@ class SoakMachines(GuideMachines):
         output = await self.run(VAULT, f"init --systemd {VAULT} --address {ADDRESSES[VAULT]} --vault --keep all:10min")
         token = PLACEHOLDERS["VAULT_TOKEN"].findall(output)[0]
         await self.run(VAULT, "backup vault --hold 10min --force")  # manual points are otherwise kept for 30 days
-        for group in ("shop", "cluster"):
+        for group in ("shop", "files"):
             await self.run("berlin", f"snapshot schedule {group} --every 1min --keep 5")
             await self.run("berlin", f"backup add {group} {token} --every 2min")
 
     async def _add_host(self, number: int, name: str, wwids: dict[str, str], files: GuestFiles) -> None:
         host = await self.boot_host(number, name, files)
         initiator = f"iqn.1993-08.org.debian:{name}"
-        host_add = f"host add {initiator} --near {HOSTS[name]} --group cluster --volume db --script"
+        host_add = f"host add {initiator} --near {HOSTS[name]} --group cluster --volume db data --script"
         (host.share / "setup.sh").write_text(await self.run("berlin", host_add))
         volumes = " ".join(f"{volume}={wwid}" for volume, wwid in wwids.items())
         await host.start(initiator, "soak_host.sh", VOLUMES=volumes, QUORUM="/dev/pairvol/quorum")

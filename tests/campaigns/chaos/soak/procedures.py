@@ -22,7 +22,7 @@ PROCEDURES = (
     Procedure("verify", ("volume verify shop", "volume verify data")),
     Procedure("grow", ("volume grow db {size}",)),
     Procedure("rekey", ("site rekey link",)),
-    Procedure("back up", ("backup run shop --accept snapshots:shop", "backup verify cluster")),
+    Procedure("back up", ("backup run shop --accept snapshots:shop", "backup verify files")),
     Procedure("reload", ("config reload", "token add script{round}", "token remove script{round}")),
     Procedure(
         "snapshot",
