@@ -850,7 +850,7 @@ class TestWithPcsAndStonith:
 
 async def upgrade_each_site(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
     await cluster.follow("Upgrade each site", as_node1=standby)
-    await cluster.until_whole()
+    await until_registered(cluster, owner)  # health reports AT RISK while the versions differ
     await assert_fenced(cluster, standby)
 
     await cluster.follow("Upgrade each site", as_node1=owner)
