@@ -53,7 +53,9 @@ def _check_can_lift(context: Context, disk: PairStatus) -> bool:
 
     problem = f"cannot lift the fence of group {disk.group_name}"
     if StatusFlag.LINK_UP not in disk.flags and not quorum_state.can_arbitrate_alone(replica):
+        # A primary that accepts writes takes over only for a named owner, which then expires like any other.
         fix = format_command("if it is lost, first run pairvol pair takeover {}", disk.group_name)
+        fix += format_command(" --owner {}", disk.winner) if disk.role is PairRole.P_VOL else ""
         raise UserError(f"{problem}: {disk.peer_name} is not connected", fix=fix)
     if replica.record.has_active_owner:
         fix = "stop the cluster, or log that host out, and repeat the command once the disk is armed"

@@ -243,6 +243,23 @@ def test_confirmed_command_lifts_the_fence_of_a_stopped_cluster_until_the_next_w
     assert old.write(pair.b) is GOOD, "an array that has taken over lifts the fence alone"
 
 
+def test_advice_lifts_the_fence_of_a_primary_that_has_lost_its_peer_without_failover(tmp_path: Path) -> None:
+    with closing(ArrayPair(tmp_path, fence="never")) as pair:
+        loser = pair.a.host(DATA, "loser")
+        with pair.a.host() as winner:
+            winner.reserve()
+            winner.release()
+        pair.b.kill()
+
+        def unfence() -> str:
+            return pair.a.pairvol("pair", "unfence", "cluster", "--force", check=False).stderr
+
+        pair.a.pairvol(*unfence().partition("first run pairvol ")[2].split(), "--force")
+        assert write(loser) is CONFLICT
+        pair.wait_until(lambda: not unfence())
+        assert write(loser) is GOOD
+
+
 async def test_hand_written_group_is_fenced_but_a_pair_outside_it_is_not(tmp_path: Path) -> None:
     async with cluster(tmp_path, PairSpec("data0", group="g"), PairSpec("data1"), group="g") as sites:
         assert (await sites.host_b.execute(QUORUM, RESERVE_6)).status == GOOD
