@@ -1,8 +1,10 @@
 """Text segments and key negotiation, driven by a table with one rule per key (RFC 7143 §6, §13)."""
 
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum, Flag, auto
+from itertools import islice
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.standards.iscsi_codes import LoginStatus
@@ -125,7 +127,7 @@ def parse_pairs(data: Buffer, max_pairs: int = MAX_PAIRS) -> list[tuple[str, str
         text = raw.decode()  # all at once: NUL and "=" are bytes of their own in UTF-8
     except UnicodeDecodeError:
         text = _decode_without_alias(raw)
-    items = [item for item in text.split("\0", max_pairs + 1) if item]
+    items = [match[0] for match in islice(re.finditer("[^\0]+", text), max_pairs + 1)]
     if len(items) > max_pairs:
         raise _initiator_error(f"more than {max_pairs} keys in one text")
 
