@@ -188,6 +188,8 @@ def test_container_starts_an_initialised_site_without_further_options(tmp_path: 
         return subprocess.check_output(command, env=environment, cwd=tmp_path, text=True, timeout=60).strip()
 
     assert started() == "pairvol serve --portal 0.0.0.0:3260 --state-dir . --volume 1G"
+    assert started("--access", "initiator=a").endswith(". --volume 1G --access initiator=a")
+    assert started("--access=initiator=a", "--volume", "2G").endswith(". --access=initiator=a --volume 2G")
     assert started("init", "berlin") == "pairvol init berlin"
     SiteDirectory(tmp_path).save_joins(Joins())
     assert started() == "pairvol serve"
