@@ -24,7 +24,7 @@ from target.cli.paths.needs import Need, list_ceph_needs
 from target.cli.paths.permissions import PathUse, ServiceAccount
 from target.command_line.command import print_error
 from target.volumes.block_device import find_stable_path, is_block_device
-from target.volumes.private_files import read_shared_bits
+from target.volumes.private_files import adopt_file, read_shared_bits
 from target.volumes.store_access import access_store
 
 
@@ -114,11 +114,24 @@ def _report_privacy(file: str, old_bits: int, new_bits: int) -> None:
 def granted_for_setup(state_dir: Path, options: JsonObject, *, is_new: bool) -> Iterator[None]:
     """Like :func:`grant_paths`, for the ``options`` of ``init`` or ``join``, which run their own event loops."""
     files = [find_stable_path(file) for text in options.get("file", ()) if (file := text.partition("=")[2])]
+    shared_bits = {file: bits for file in files if (bits := read_shared_bits(file))}
+
     if (installation := find_installation(state_dir, is_new=is_new)) is None:
         yield
-        warn_of_activation(files, is_service=False)
-        return
+        for file in shared_bits:
+            if state_dir.stat().st_uid in (0, os.stat(file).st_uid):  # or else the array would lose its own access
+                adopt_file(Path(file))
+    else:
+        with _granted_to_service(installation, options, files):
+            yield
 
+    for file, bits in shared_bits.items():
+        _report_privacy(file, bits, read_shared_bits(file))
+    warn_of_activation(files, is_service=installation is not None)
+
+
+@contextmanager
+def _granted_to_service(installation: Installation, options: JsonObject, files: Iterable[str]) -> Iterator[None]:
     needs = _list_store_needs(installation.account, options)
     needs += [Need(file, PathUse.VOLUME, may_create=True) for file in files]
 
@@ -129,7 +142,6 @@ def granted_for_setup(state_dir: Path, options: JsonObject, *, is_new: bool) -> 
             yield
         finally:
             runner.run(granted.__aexit__(*sys.exc_info()))
-    warn_of_activation(files, is_service=True)
 
 
 def warn_of_activation(stores: Iterable[str], *, is_service: bool) -> None:

@@ -114,6 +114,20 @@ async def issue_token(survivor: ManagedSite, lost: str) -> str:
     return (await wait_until(replace, within=TIMEOUT_SECONDS, retry_on=(UserError,)))["token"]
 
 
+async def test_file_of_a_replacement_becomes_private(sites: ManagedSites) -> None:
+    await sites.paris.kill()
+    await until_state(sites.berlin, DB, PairState.PSUE)
+    token = await issue_token(sites.berlin, "paris")
+    (file := sites.directory / "db.img").write_bytes(bytes(4 << 20))
+    file.chmod(0o644)
+
+    assert (await ManagedSite(sites.directory, "rome").pairvol("join", token, f"--file=db={file}")).status != 0
+    assert file.stat().st_mode & 0o777 == 0o644
+    joined = await sites.new_machine("paris").pairvol("join", token, f"--file=db={file}")
+    assert f"{file} is now private" in joined.error
+    assert file.stat().st_mode & 0o777 == 0o600
+
+
 @pytest.mark.parametrize(("kept", "lost"), [("berlin", "paris"), ("paris", "berlin")])
 async def test_empty_machine_takes_the_place_of_the_lost_site(sites: ManagedSites, kept: str, lost: str) -> None:
     survivor = sites[kept]

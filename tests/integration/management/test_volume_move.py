@@ -170,7 +170,9 @@ async def test_refusals_change_nothing_and_a_named_file_survives_a_restart(tmp_p
                 await replace(at, site, **options)
         assert (await b.status(0)).state is PairState.PSUS and not list(tmp_path.rglob("data.2.img"))
         arguments = "volume", "move", "data", "--site", SERIALS["b"], "--file", str(file), "--force"
+        file.chmod(0o644)
         assert "data.vol is no longer used, and was not erased" in (await local_cli(b.state, *arguments)).output
+        assert file.stat().st_mode & 0o777 == 0o600
         await b.stop()
         await b.start()
         await arrays.mirroring()

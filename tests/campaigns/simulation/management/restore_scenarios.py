@@ -173,7 +173,9 @@ async def foreign_store_is_overwritten_only_if_it_is_named(world: World) -> None
     assert f"the data in {path} is overwritten" in await world.must(
         f"backup restore solo latest --file {path} --dry-run"
     )
+    path.chmod(0o644)
     await world.must(f"backup restore solo latest --file {path} --force")
+    assert path.stat().st_mode & 0o777 == 0o600
     assert await has_data(world, "solo", GOOD_DATA) and path.read_bytes() == GOOD_DATA
 
 
