@@ -65,6 +65,7 @@ class _SiteFacts(Message, frozen=True):
     paths: HostPaths
     rule_count: int
     logged_in: tuple[str, ...]
+    """The initiators that have a session with access to all volumes."""
     portal_name: str = ""
     """The host of the first portal as it is configured, which may be a name. "" if the portal is not bound there."""
 
@@ -103,7 +104,7 @@ async def inspect_site(context: Context, request: _HostRequest) -> _SiteFacts:
     """Return this site's volumes, portals and sessions. Raises UserError if commands cannot change its rules."""
     config = context.reloader.config
     units = context.array.units
-    logged_in = tuple(sorted(list_sessions(context)))
+    sessions = list_sessions(context)
     if any(rule.origin.source.startswith("--access") for rule in config.access):
         raise UserError(
             "the array's --access options replace all other rules", fix="move them to its configuration file"
@@ -125,8 +126,11 @@ async def inspect_site(context: Context, request: _HostRequest) -> _SiteFacts:
         for volume in known
     )
 
-    paths = HostPaths(context.site, config.iqn, list_portals(context.array), volumes, request.name in logged_in)
+    paths = HostPaths(context.site, config.iqn, list_portals(context.array), volumes, request.name in sessions)
     portal_name = _find_portal_name(context, paths)
+
+    # Another user's session with the volumes in memory must not earn a rule for the private ones.
+    logged_in = tuple(sorted(name for name in sessions if any(each.mask.luns is None for each in sessions[name])))
     return _SiteFacts(context.array.remote.inventory, paths, len(config.access), logged_in, portal_name)
 
 
@@ -354,7 +358,7 @@ def _merge_settings(context: Context, before: Host | None, name: str, request: H
 
 
 def _keep_bystanders(sites: Sequence[_SiteFacts], name: str) -> tuple[dict[str, Host], Plan]:
-    """Return a rule for each other initiator that is logged in to a site without rules, which admits everyone."""
+    """Return a rule for each other initiator that is logged in with access to all volumes of a site without rules."""
     open_sites = [site for site in sites if not site.rule_count]
     everything = frozenset(VolumeMapping(site.serial, volume) for site in open_sites for volume in site.volumes)
 
@@ -425,8 +429,7 @@ async def add_host(context: Context, request: HostAddRequest) -> HostAddResult:
         paths = {site.serial: _select_paths(catalog, host, site) for site in sites}
         shim = _plan_shim(context, name, host, sites, paths)
 
-        # A site without access rules admits every initiator. Its first rule would lock out the others that are logged
-        # in (the bystanders), so they get rules too.
+        # A site's first rule would lock out the others that are logged in (the bystanders), so they get rules too.
         bystanders, plan = _keep_bystanders(sites, name)
         hosts = {**bystanders, name: host}
         for site in sites:

@@ -121,6 +121,15 @@ async def test_other_user_keeps_a_memory_volume_but_sees_no_added_file_or_its_sn
             assert await list_readable(other, luns) == [0]
 
 
+async def test_first_host_does_not_give_the_file_to_another_user_that_is_logged_in(tmp_path, require_root):
+    (config := tmp_path / "a.toml").write_text(MEMORY + FILE)
+    async with running_array(tmp_path, "--config", str(config), *ANY, "--state-dir", str(tmp_path)) as array:
+        with connecting_as():
+            other = await array.connect(f"{HOST}-of-other-user")
+        with closing(other), closing(await array.connect(HOST)):
+            assert (await manage(tmp_path, "host add", name=f"{HOST}-new"))["kept_hosts"] == [HOST]
+
+
 @pytest.mark.parametrize(
     ("options", "is_open"),
     [
