@@ -12,7 +12,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from storage_model.nexus import normalise_name
 from storage_model.options.address import peer_address
 from target.iscsi.chap import Challenges, ChapAccount, RandomBytes
-from target.scsi.unit.lun_mask import LunMask
+from target.scsi.unit.lun_mask import LunMask, Role
 
 Network = IPv4Network | IPv6Network
 
@@ -65,6 +65,11 @@ class AccessRule:
 
 ALLOW_ALL = AccessRule()
 _PATTERN_CHARACTERS = frozenset("*?[")
+
+
+def admits_everybody(rules: Sequence[AccessRule]) -> bool:
+    """Return True if the only rule gives every initiator every LUN, without a secret."""
+    return tuple(rules) in [(AccessRule(mask=LunMask(role=role)),) for role in Role]
 
 
 class AccessControl:

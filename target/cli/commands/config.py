@@ -65,16 +65,21 @@ def _check(args: argparse.Namespace) -> int:
     from target.assembly.config_source import ConfigSource
     from target.cli.array import parse_fault_control
     from target.cli.check import check_start
+    from target.configuration.credentials import load_secrets
+    from target.iscsi.access import admits_everybody
 
     # A file or volumes describe an array completely, as they do for pairvol serve.
     if not (args.config or args.volume):
         args.state_dir = select_state_dir(args)
 
     with ConfigSource.from_options(args).preview() as (config, state):
-        parse_fault_control(args, config.allow_faults)
+        control = parse_fault_control(args, config.allow_faults)
         asyncio.run(check_start(config, state))
-    if not config.access and config.open_luns is not None:
-        print("note: without an access rule, only root and the array's own user can use its stored data")
+    if config.open_luns is not None:
+        if not config.access:
+            print("note: without an access rule, only root and the array's own user can use its stored data")
+        if control is not None and control.token is None and not admits_everybody(load_secrets(config).access_rules):
+            print("note: without --fault-token-env, only root and the array's own user can use --fault-control")
     print(f"{escape_controls(config.source)}: configuration is valid")
     return OK
 

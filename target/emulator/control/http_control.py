@@ -36,10 +36,9 @@ from target.emulator.control.volume_control import MAX_BLOCK_IO_BYTES
 from target.emulator.device_profiles.files import SHIPPED
 from target.emulator.faults.injector import SetFault
 from target.emulator.faults.syntax import parse_faults, parse_seconds
-from target.iscsi.access import AccessRule
+from target.iscsi.access import admits_everybody
 from target.iscsi.request_history import RequestRecord
 from target.network.web_runner import WebRunner
-from target.scsi.unit.lun_mask import LunMask, Role
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 _LUN = r"/luns/{lun:\d{1,5}}"
@@ -179,8 +178,7 @@ class ArrayResources:
     def is_private(self) -> bool:
         """Return True if the array has lasting data, unless its only access rule gives that to everybody anyway."""
         access = self._testbed.array.portal.access
-        is_for_everybody = access.rules in [(AccessRule(mask=LunMask(role=role)),) for role in Role]
-        return access.open_luns is not None and not is_for_everybody
+        return access.open_luns is not None and not admits_everybody(access.rules)
 
     def list_routes(self) -> list[web.RouteDef]:
         """Return all routes. Those of faults and unit attentions exist both for the whole array and for one LUN."""

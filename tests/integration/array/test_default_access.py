@@ -141,6 +141,7 @@ async def test_first_host_does_not_give_the_file_to_another_user_that_is_logged_
 )
 async def test_control_port_is_private_unless_the_data_is_open(tmp_path, require_root, options, is_open):
     arguments = f"{options.format(tmp_path / 'db.img')} --allow-faults --fault-control 127.0.0.1:0".split()
+    assert ("can use --fault-control" in run(*ANY, *arguments, command=("config", "check")).stdout) != is_open
     async with running_array(tmp_path, *ANY, *arguments) as array:
 
         def read_block():
