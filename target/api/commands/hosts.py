@@ -207,7 +207,7 @@ class ListedHost(Message, frozen=True):
 
 
 class SiteHosts(Message, frozen=True):
-    """The access rules of one site. Without any, it admits every initiator."""
+    """The access rules of one site. Without any, only root and the array's user can use its stored data."""
 
     site: str
     has_rules: bool
