@@ -276,8 +276,11 @@ def test_damaged_snapshot_is_not_restored_and_the_volume_is_unaffected(array_pai
     take_snapshot(a, lun=1)
     (path,) = tmp_path.glob("state-a/data.img.snapshots/*")
     path.write_bytes(path.read_bytes().replace(b"aaaa", b"cccc"))
-    with pytest.raises(UserError, match=r"was not restored: .* is invalid: a side file is damaged.*; "):
+    with pytest.raises(UserError, match=r"was not restored: snapshot one has turned out to be damaged.*; "):
         restore(a)
+    (record,) = a.thread.call(lambda: find_snapshot(a.array, "data", "one"))
+    assert record.state is SnapshotState.VALID
+    assert record.lost[0] == (0, REGION_BYTES)
     array_pair.wait_until(lambda: a.status(1).state is PairState.PAIR, what="the resync")
     assert (read_file(tmp_path, "a"), read_file(tmp_path, "b")) == (b"bb", b"bb")
     fill(a, b"c", lun=1)
