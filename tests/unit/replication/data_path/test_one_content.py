@@ -11,10 +11,13 @@ from storage_model.pair.states import FenceLevel, PairState, PairVerb, Refusal
 from storage_model.protocol.hello_frames import VERSIONS
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
+from storage_model.standards.scsi_copy import THIS_UNIT_CSCD_ID, CopyRequest, Segment
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import NotReady
+from target.scsi.unit.task import CopyManagerTask
 from tests.support.cdbs import TEST_UNIT_READY, read_cdb
+from tests.support.scsi_codecs import encode_copy_request
 from tests.support.two_sites.array import BLOCK, block
 from tests.support.two_sites.hosts import execute, read, write
 from tests.support.two_sites.pairs import Group, Pair, active_active_pair, refusal
@@ -183,6 +186,29 @@ async def test_active_active_s_vol_reads_a_mismatch_from_the_p_vol():
         assert await read(pair.b, BAD_LBA) == "good"
         assert await send(pair.b, compare_cdb(BAD_LBA), block("good")) is GOOD
         assert read_fast(pair.b, BAD_LBA) is None
+
+
+async def test_extended_copy_at_an_active_active_s_vol_copies_the_p_vols_version_of_a_mismatch():
+    async with active_active_pair() as pair:
+        await find_mismatch(pair)
+        segment = Segment(THIS_UNIT_CSCD_ID, THIS_UNIT_CSCD_ID, 1, BAD_LBA, 0)
+        parameters = encode_copy_request(CopyRequest([], [segment]))
+        assert await send(pair.b, b"\x83" + bytes(9) + len(parameters).to_bytes(4) + bytes(2), parameters) is GOOD
+        assert [await read(site, 0) for site in (pair.a, pair.b)] == ["good", "good"]
+
+
+async def test_mismatch_of_an_active_passive_s_vol_is_no_source_for_the_copy_manager():
+    async with fast_pair() as pair:
+        await pair.mirror()
+        await find_mismatch(pair)
+        site = pair.b
+        equal, differing = [
+            await site.server.execute(CopyManagerTask(site.nexus(), site.lu.lun, -1, read_cdb(lba), b"", BLOCK))
+            for lba in (0, BAD_LBA)
+        ]
+        assert (equal.status, bytes(equal.data_in)) == (GOOD, block("equal"))
+        sense = decode_sense(differing.sense)
+        assert (sense.sense_key, sense.asc_ascq) == STANDBY
 
 
 @pytest.mark.parametrize("is_fast", [False, True])
