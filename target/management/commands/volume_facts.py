@@ -223,7 +223,8 @@ def list_dead_hosts(
     if live := [host for host in hosts if host in admitted]:
         raise UserError(
             f"volume {name} is reserved or registered by {', '.join(live)}",
-            fix="log that host out, or end its access with pairvol host remove HOST --volume NAME",
+            fix="log that host out, or end its access with pairvol host remove HOST --volume NAME,"
+            " or clear its keys with pairvol volume unreserve NAME",
         )
     return tuple(hosts)
 

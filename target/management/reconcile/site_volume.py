@@ -365,7 +365,8 @@ class SiteVolume:
         if erased_backend is not None and (erased_backend.regular_file or record.store.rbd):
             await array.storage.served_files.forget(volume)
         if served_file is not None:
-            with suppress(VolumeError):  # leftover content samples only waste space
+            with suppress(VolumeError):  # volume unreserve clears leftover keys, and content samples only waste space
+                await array.metadata.save_reservation(served_file.volume_id, None)
                 await array.metadata.save_contents({served_file.volume_id: ContentRecord()})
 
     @property

@@ -1,5 +1,7 @@
 """``volume unreserve``, and the reservations of a local volume in the restart of a fixture."""
 
+import re
+
 import pytest
 
 from pairvol.testing import ReservationType, ScsiStatus
@@ -61,6 +63,21 @@ def test_site_that_runs_alone_clears_for_its_peer_too(active_active_pair):
     pair.b.restart()
     pair.wait_until_protected()
     assert can_write(pair.b.device(host="node2", retry_unit_attention=True))
+
+
+@pytest.mark.parametrize("mode", ["--local", "--active-active"])
+def test_keys_that_a_removal_has_dropped_do_not_return_with_the_file(active_active_pair, tmp_path, mode):
+    site = active_active_pair.a
+    file = tmp_path / "db.img"
+    file.write_bytes(bytes(1 << 20))
+    site.pairvol("volume", "add", "db", "--file", str(file), mode)
+    with site.device(lun=1, host="node1", retry_unit_attention=True) as retired:
+        reserve(retired)
+
+    site.pairvol("volume", "remove", "db", "--force")
+    added = site.pairvol("volume", "add", "db", "--file", str(file), "--local")
+    lun = int(re.search(r"LUN +(\d+)", added.stdout)[1])
+    assert can_write(site.device(lun=lun, host="node2", retry_unit_attention=True))
 
 
 def test_disconnected_secondary_refuses(array_pair):
