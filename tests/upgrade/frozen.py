@@ -213,9 +213,11 @@ class UpgradeSites(ManagedSites):
         if (await site.status(ACTIVE_PASSIVE)).role is not PairRole.P_VOL:
             await self.run(site, "pair swap ap")
 
-    async def check_configuration(self, site: ManagedSite) -> None:
+    async def check_configuration(self, site: ManagedSite) -> str:
+        """Run ``config check``, which must pass, and return its warnings."""
         done = await run_module("target", "config", "check", f"--state-dir={site.state}")
         assert done.status == 0, done
+        return done.error
 
     async def until_healthy(self) -> list[Health]:
         """Wait until both sites have no risk other than differing link protocols, and return their reports."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from storage_model.pair.states import PairRole
 from storage_model.process.version import PREVIOUS_RELEASE, VERSION
 from storage_model.protocol.hello_frames import VERSIONS
 from target.api.health_report import Level
+from target.state.stored_format import is_current
 from target.testing.harness.processes import ROOT
 from target.testing.harness.waiting import wait_until
 from tests.support.backups import read_all
@@ -43,7 +45,9 @@ async def check_state_is_served(sites: UpgradeSites, expected: Expected) -> None
     berlin, paris = sites.both
     before = read_files(sites.directory)
     for site in sites.both:
-        await sites.check_configuration(site)
+        is_earlier = not is_current(site.state)
+        advised = re.findall(r"pairvol (pair split .*)", await sites.check_configuration(site))
+        assert advised == ["pair split ap --readable"] * is_earlier
     assert read_files(sites.directory) == before
 
     await sites.start()
