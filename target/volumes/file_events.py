@@ -27,6 +27,7 @@ class FileEvent(IntFlag):
 
 
 _MASK = FileEvent.ATTRIBUTES | FileEvent.WRITER_CLOSED
+_MAX_CALLS = 32
 
 
 class FileEvents:
@@ -35,13 +36,16 @@ class FileEvents:
     def __init__(self) -> None:
         self._descriptor = -1
         self._watchers: dict[int, Callable[[FileEvent], None]] = {}
+        self.turns = asyncio.Semaphore(_MAX_CALLS)
+        """Held during a watcher's call of ``access_store``, whose threads all files at once would exhaust."""
 
     async def watch(self, file: OpenFile, on_event: Callable[[FileEvent], None]) -> int:
         """Report the events of ``file``, and return the number of the watch. Raises OSError or StoreUnresponsive."""
         if self._descriptor < 0:
             self._descriptor = _check(_LIBC.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC))
             asyncio.get_running_loop().add_reader(self._descriptor, self.deliver)
-        number = await access_store(file.path, partial(self._add_watch, file))
+        async with self.turns:
+            number = await access_store(file.path, partial(self._add_watch, file))
         self._watchers[number] = on_event
         return number
 

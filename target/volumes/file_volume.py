@@ -242,12 +242,23 @@ class FileVolume(Volume):
         if self.handle.death:
             raise UserError(f"volume file {self.path}: its file system or device is gone", fix="see pairvol health")
 
-        extend = partial(extend_file, self.file.descriptor, self.path, self.file.size_bytes, size_bytes)
-        try:
-            await self._workers.run(partial(extend, is_thin=self._is_thin, read_only=self.read_only))
-        finally:
-            self.file.changed_at = monotonic()
+        def extend() -> None:
+            file = self.file
+            self._threads.durable_writes.add(extend)  # an allocation keeps changing the mtime, and outlasts an abort
+            try:
+                extend_file(
+                    file.descriptor,
+                    self.path,
+                    file.size_bytes,
+                    size_bytes,
+                    is_thin=self._is_thin,
+                    read_only=self.read_only,
+                )
+            finally:
+                file.changed_at = monotonic()
+                self._threads.durable_writes.discard(extend)
 
+        await self._workers.run(extend)
         self.unflushed.require_flush()
         with suppress(VolumeError):  # later flushes report lost writes too
             await self.flush()  # a power loss must not undo a size that hosts have seen

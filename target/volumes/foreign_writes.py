@@ -112,16 +112,18 @@ class ForeignWrites:
             events, self._unexamined = self._unexamined, _NO_EVENTS
             mtime_ns = 0
             with suppress(OSError, StoreUnresponsive):  # health reports the disk
-                mtime_ns = await access_store(store.path, self._read_local_mtime)
+                async with self._events.turns:
+                    mtime_ns = await access_store(store.path, self._read_local_mtime)
 
             # A change of the attributes during that read may have caused its result.
             self._events.deliver()
             is_touched = FileEvent.ATTRIBUTES in events | self._unexamined
             is_foreign = not is_touched and mtime_ns != self._known_mtime_ns and self._follows_own_changes(mtime_ns)
-            if not mtime_ns:
+            if mtime_ns:
+                self._known_mtime_ns = mtime_ns
+                self._clock_offset = _measure_clock_offset()
+            else:
                 self._unexamined |= events & FileEvent.ATTRIBUTES  # that excuses the next mtime instead
-            self._known_mtime_ns = mtime_ns
-            self._clock_offset = _measure_clock_offset()
 
             with suppress(VolumeError):  # the array reports a failed state directory
                 if is_foreign:
@@ -135,9 +137,11 @@ class ForeignWrites:
         return os.fstat(descriptor).st_mtime_ns if is_on_local_fs(descriptor) else 0
 
     def _follows_own_changes(self, mtime_ns: int) -> bool:
+        if self._store.is_writing:  # first, because a thread sets ``changed_at`` before it ends its write
+            return False
         offset = max(self._clock_offset, _measure_clock_offset())  # the clock may have been set back
         own_time = self._store.file.changed_at + offset + _CLOCK_ERROR_SECONDS
-        return not self._store.is_writing and own_time < mtime_ns / 1e9 <= time.time()
+        return own_time < mtime_ns / 1e9 <= time.time()
 
 
 def _measure_clock_offset() -> float:

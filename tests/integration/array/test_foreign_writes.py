@@ -3,6 +3,7 @@
 import asyncio
 import os
 import subprocess
+import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -12,7 +13,8 @@ import pytest
 from target.array import store_stamps
 from target.array.array import Array
 from target.testing.harness.waiting import wait_until
-from target.volumes.file_opening import probe_file
+from target.volumes import file_volume, foreign_writes, store_access
+from target.volumes.file_opening import extend_file, probe_file
 from tests.support import handoff_loop
 from tests.support.loop_device import AttachLoop
 from tests.support.snapshot_array import FILE, NEW, OLD, SIZE_BYTES, running
@@ -141,6 +143,60 @@ async def change_and_check(tmp_path: Path, change: str) -> None:
                 await store.grow(2 * SIZE_BYTES)
         await settle(array)
         assert not is_suspect(array)
+
+
+async def test_long_growth_is_not_foreign(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    may_end = threading.Event()
+
+    def extend_slowly(*arguments, **options) -> None:
+        extend_file(*arguments, **options)
+        may_end.wait(30)
+
+    monkeypatch.setattr(file_volume, "extend_file", extend_slowly)
+    async with with_snapshot(tmp_path) as array:
+        growth = asyncio.create_task(array.volumes["v"].store.grow(2 * SIZE_BYTES))
+        await wait_until(lambda: (tmp_path / "v.img").stat().st_size > SIZE_BYTES, what="the growth")
+        await settle(array)
+        may_end.set()
+        await growth
+        assert not is_suspect(array)
+
+
+async def test_failed_check_does_not_forget_a_touch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(descriptor: int) -> bool:
+        raise OSError
+
+    async with with_snapshot(tmp_path) as array:
+        await shell("touch $0", tmp_path / "v.img")
+        await settle(array)
+        await settle(array)
+        with monkeypatch.context() as patch:
+            patch.setattr(foreign_writes, "is_on_local_fs", fail)
+            await settle(array)
+        await settle(array)
+        assert not is_suspect(array)
+
+
+async def test_events_of_many_files_leave_threads_for_other_calls(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    thread_counts = []
+    may_answer = threading.Event()
+
+    def answer_slowly(descriptor: int) -> bool:
+        thread_counts.append(len(store_access._calls))
+        return may_answer.wait(30)
+
+    names = [f"v{lun}" for lun in range(48)]
+    volumes = "".join(f'[[volumes]]\nname = "{name}"\nfile = "{name}.img"\nsize = "1MiB"\n' for name in names)
+    async with running(tmp_path, volumes) as array:
+        with monkeypatch.context() as patch:
+            patch.setattr(foreign_writes, "is_on_local_fs", answer_slowly)
+            checks = asyncio.gather(*(array.volumes[name].foreign_writes.check() for name in names))
+            await wait_until(lambda: len(thread_counts) >= 32, what="the calls")
+            may_answer.set()
+            await checks
+        assert len(thread_counts) >= len(names) and max(thread_counts) < 40
 
 
 async def test_config_check_is_not_taken_for_a_writer(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
