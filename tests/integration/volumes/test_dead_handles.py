@@ -434,6 +434,10 @@ async def test_file_system_that_was_shut_down_can_be_mounted_again(
             return (await run_to_end(["umount", str(disk)], TIMEOUT_SECONDS))[0] == 0
 
         await wait_until(try_unmount, within=30, interval=0.2, what="the release of all handles")
+        # A mount namespace that another test has created meanwhile has a copy of the mount, which keeps the dead file
+        # system in use. Removing the mount point detaches all copies.
+        disk.rmdir()
+        disk.mkdir()
         await run("mount", device, disk)
         await until_reopened(site)
         await follow_advice(site, "volume accept")
