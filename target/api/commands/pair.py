@@ -47,6 +47,8 @@ class ReplicaUsage(Message, frozen=True):
     """The reason, other than space, why a repair could not keep the replica's data in a snapshot."""
     is_half_copied: bool = False
     """True if the data is from a copy that never finished, and has been neither restored nor accepted."""
+    copy_source: Side = Side.NONE
+    """The source of the copy that is running."""
 
 
 class PairUsage(Message, frozen=True):

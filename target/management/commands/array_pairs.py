@@ -12,7 +12,7 @@ from storage_model.errors import CheckCondition, UserError
 from storage_model.formats import Message, Request
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairRefused, Restart
-from storage_model.pair.states import PairRole, Refusal, Side
+from storage_model.pair.states import PairRole, PairState, Refusal, Side
 from storage_model.protocol.pair_cdb import (
     PairControlOut,
     PairOption,
@@ -245,5 +245,6 @@ async def read_usage(context: Context, request: UsageRequest) -> dict[str, Repli
             stale_hosts=tuple(context.array.server.attachments.list_stale_hosts(unit)),
             mismatch_snapshot_problem=find_mismatch_snapshot_problem(replica, context.array.snapshots),
             is_half_copied=divergence.is_half_copied(replica),
+            copy_source=replica.record.committed.source if status.state is PairState.COPY else Side.NONE,
         )
     return usage

@@ -14,7 +14,7 @@ from typing import NoReturn, Protocol
 from storage_model.errors import UserError
 from storage_model.options.sizes import parse_copy_rate
 from storage_model.pair.protection import Protection
-from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.states import PairRole, PairState, Side
 from storage_model.pair.timeouts import REPLACEMENT_WAIT_SECONDS
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_json import INCONSISTENT_SIDES
@@ -248,10 +248,16 @@ async def resync(pairs: PairAccess, operator: Operator, request: ResyncRequest) 
         text = f"any data of {name} at {units[0].status.peer_name}, which has lost its state, is overwritten"
         losses.append(Loss(LossKind.DATA, name, text))
 
-    if all(_is_resynced(unit.status, command, request.source) for unit in units):
+    if all(_is_resynced(unit.status, usage, command, request.source) for unit in units):
         await operator.present(Plan())
     else:
-        await _change(pairs, units, operator, request.name, command, Plan(losses=tuple(losses)), is_rebuild=is_rebuild)
+        try:
+            await _change(pairs, units, operator, name, command, Plan(losses=tuple(losses)), is_rebuild=is_rebuild)
+        except _Refused:  # the automatic resync may have started meanwhile
+            units = await refresh_status(pairs, units)
+            now = await pairs.fetch_usage(units)
+            if not all(_is_resynced(unit.status, now, command, request.source) for unit in units):
+                raise
 
     result = await _finish_resync(pairs, units, operator, should_wait=request.wait)
     return await _add_wwid_changes(pairs, units, usage, result)
@@ -298,12 +304,16 @@ def _check_one_has_taken_over(units: Sequence[PairUnit], usage: PairUsage, sourc
             )
 
 
-def _is_resynced(status: PairStatus, command: PairControlOut, source: str | None) -> bool:
-    """Return True if a resync from the site ``source``, or else from the primary, has nothing to do."""
+def _is_resynced(status: PairStatus, usage: PairUsage, command: PairControlOut, source: str | None) -> bool:
+    """Return True if a resync from the site ``source``, or else from the primary, is running or not needed."""
     if source is None:
         return is_in_target_state(command, status)
-    is_in_sync = status.state is PairState.PAIR and status.is_in_sync
     is_from_primary = _is_this_site(status, "--from", source) is (status.role is PairRole.P_VOL)
+    if is_copying(status):
+        replica = usage.local.get(status.pair_name)
+        is_same_source = replica is not None and replica.copy_source is (Side.P_VOL if is_from_primary else Side.S_VOL)
+        return is_same_source and StatusFlag.LINK_UP in status.flags and not status.mismatches
+    is_in_sync = status.state is PairState.PAIR and status.is_in_sync
     return is_in_sync and is_from_primary and not status.verify_differing_bytes
 
 

@@ -327,6 +327,9 @@ async def test_throttle_holds_a_copy_back_and_wait_reports_its_end(sites: Sites)
     assert [(await sites.at(site).status(lun)).copy_rate for site in SITES for lun in LUNS] == 4 * [64 << 10]
 
     await sites.succeed("berlin", "resync db")
+    for site in SITES:  # as if an automatic resync had been first
+        await sites.succeed(site, "resync db --single --from berlin")
+        assert "the pair is copying" in (await sites.run(site, "resync db --single --from paris --force")).error
     waiting = asyncio.create_task(sites.run("paris", "wait db --json"))
     status, _, error = await sites.run("berlin", "wait db -t 0.3")
     assert status == 1 and "timed out after 0.3 s; db is copying" in error and not waiting.done()
