@@ -94,7 +94,8 @@ class SharedFlushes:
             self._commit, MAX_GROUP_SIZE, MAX_CONCURRENT_FLUSHES, not_, needs_task=False, should_wait=self._gather
         )
         self._delay = CommitDelay(clock)
-        self._applied_count = 0  # the first members of the next group, whose writes were applied during its delay
+        # The first members of the next group, which were applied during its delay, and the sums of their writes.
+        self._applied_members = self._applied_writes = self._applied_bytes = 0
         self._tasks = RunningTasks()
 
         self._backlog_flushes = 0  # in flight
@@ -147,16 +148,18 @@ class SharedFlushes:
     def _gather(self, group: Sequence[Writes]) -> bool:
         """Return True if ``group`` should wait for more members. Meanwhile, apply the writes that it has."""
         can_wait = all(group) and len(group) < MAX_GROUP_SIZE
-        if can_wait and (members := group[self._applied_count :]):
-            can_wait = not (self._backlog_flushes or self._has_backlog())
-            can_wait = can_wait and self._volume.write_now(list(chain.from_iterable(members)))
+        if can_wait and (writes := list(chain.from_iterable(members := group[self._applied_members :]))):
+            can_wait = not (self._backlog_flushes or self._has_backlog()) and self._volume.write_now(writes)
             if can_wait:
-                self._applied_count += len(members)
+                self._applied_members += len(members)
+                self._applied_writes += len(writes)
+                self._applied_bytes += sum(map(len, map(_DATA, writes)))
         return self._delay.poll(can_wait=can_wait)
 
     def _has_backlog(self) -> bool:
         """Return whether a flush would be long. The writes of a group that is in its delay do not count."""
-        return not self._applied_count and self._volume.unflushed.exceeds(BACKLOG_WRITES, BACKLOG_BYTES)
+        write_count = BACKLOG_WRITES + self._applied_writes
+        return self._volume.unflushed.exceeds(write_count, BACKLOG_BYTES + self._applied_bytes)
 
     async def _commit(self, group: Sequence[Writes]) -> list[_Outcome]:
         """Apply the writes of a group of commands, and make them durable with one flush of the disk.
@@ -165,8 +168,10 @@ class SharedFlushes:
         member None, the error of its writes, or a future of that result. An error of the flush is raised for all.
         """
         volume = self._volume
-        applied_count, self._applied_count = self._applied_count, 0
-        has_backlog = not applied_count and volume.unflushed.exceeds(BACKLOG_WRITES, BACKLOG_BYTES)
+        has_backlog = self._has_backlog()
+        applied_count = self._applied_members
+        self._applied_members = self._applied_writes = self._applied_bytes = 0
+
         # Writes that arrive during a short flush gain more from joining the next group than from a flush of their own.
         is_short = any(group) and not has_backlog and self._delay.flush_seconds < SHORT_FLUSH_SECONDS
         self._groups.concurrency = 1 if is_short else MAX_CONCURRENT_FLUSHES

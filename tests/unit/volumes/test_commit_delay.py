@@ -94,6 +94,21 @@ def test_group_starts_if_the_expected_writes_do_not_come(with_host):
     with_host(scenario)
 
 
+def test_group_does_not_wait_for_a_backlog_that_arises_during_its_delay(with_host):
+    async def scenario(host):
+        await host.establish_depth(8)
+        writing = asyncio.create_task(host.write(1))
+        for _ in range(5):
+            await asyncio.sleep(0)
+        assert host.volume.unflushed.recent
+        assert host.volume.write_now([((1 << 20) + 8192 * n, bytes(PAGE_BYTES)) for n in range(BACKLOG_WRITES + 1)])
+
+        assert await writing == [None]
+        assert host.flushes == []  # it was written through
+
+    with_host(scenario)
+
+
 def test_short_flush_uses_a_thread_after_one_has_delayed_an_event(with_host, monkeypatch):
     monkeypatch.setattr(loop_handoff, "MAX_DELAYED_SHARE", 1e-9)
 
