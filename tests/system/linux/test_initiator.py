@@ -71,6 +71,11 @@ async def test_masked_units(guest: Guest, array: LinuxArray) -> None:
     await guest.run("masked.sh", {**WHERE, "LUN": BLOCKS_4096})
 
 
+async def test_file_on_loopback_needs_no_rule(guest: Guest) -> None:
+    """an array without access rules serves a file to the kernel of its own machine"""
+    await guest.run("private_array.sh", {"TARGET": TARGET})
+
+
 async def test_inquiry(guest: Guest, array: LinuxArray) -> None:
     """sg_inq, sg_vpd, sg_readcap, sg_luns, sg_opcodes"""
     await guest.run("inquiry.sh", {**WHERE, "LUNS": UNITS})
