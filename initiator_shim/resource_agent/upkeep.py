@@ -57,6 +57,7 @@ class Upkeep:
         self._state = state
         self._tenure = tenure
         self._volumes = {volume.name: volume for volume in initial}
+        self._initial_maps = {volume.map for volume in initial}
         self._queueing_maps: set[MultipathMap] = set()
         self._cleared_maps: set[MultipathMap] = set()
         self._has_array = False
@@ -135,11 +136,14 @@ class Upkeep:
         self._volumes = volumes
 
     def _check_keys(self) -> None:
-        """Clear the keys once both arrays fence. Until then, raise NotOwner if another node has removed this one's."""
+        """Clear the keys once both arrays fence. Raises NotOwner if another node has removed this one's before."""
         if not ownership.do_arrays_fence(self._quorum):
             self.can_write(through_shim=True)  # a renewal at an array of 0.6.0 can win the disk back without the keys
             return
         for volume in self.list_attached():
-            if volume.map not in self._cleared_maps:
+            if volume.map in self._cleared_maps:
+                continue
+            # The upgrade's last handover leaves no winner, so only the keys show that another node has won meanwhile.
+            if volume.map not in self._initial_maps or volume.can_write(through_shim=True):
                 keys.clear(self._quorum, volume.find_shim_path())
                 self._cleared_maps.add(volume.map)
