@@ -8,6 +8,9 @@ from pathlib import Path
 import pytest
 
 from pairvol.testing import ArrayPair, Device, ScsiStatus
+from storage_model.pair.record import PairRefused
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairVerb
 from storage_model.protocol.paced_reserve import PACED_RESERVE_6
 from target.testing.site import Site
 from tests.support.cdbs import RESERVE_6, write_cdb
@@ -213,6 +216,22 @@ def test_paced_renewal_does_not_win_the_disk_back_from_another_host(pair, node) 
     assert old.quorum.send(PACED_RESERVE_6).status is CONFLICT
     assert old.write(pair.b) is CONFLICT
     assert old.quorum.send(RESERVE_6).is_good
+
+
+def test_claim_of_a_paced_renewal_that_outlives_its_session_does_not_win(pair, node) -> None:
+    old, new = node(pair.a, "old"), node(pair.a, "new")
+    control = pair.a.pairs[QUORUM]
+    old.win()
+    assert old.quorum.send(PACED_RESERVE_6).is_good
+    late_claim = PairRequest(PairVerb.RESYNC, control.serial, claim=control.replica.owner.current)
+
+    old.quorum.close()
+    new.win()
+    new.quorum.release()
+    pair.wait_until_armed()
+    with pytest.raises(PairRefused, match="has won it since"):
+        pair.a.thread.run(control.request(late_claim))
+    assert (old.write(pair.a), new.write(pair.a)) == (CONFLICT, GOOD)
 
 
 @pytest.mark.parametrize("site_name", ["a", "b"])
