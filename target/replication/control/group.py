@@ -135,6 +135,7 @@ class PairGroup:
     def remove(self, name: str) -> None:
         """Remove a pair that has been retired (``PairControl.retire``), has never started, or is leaving."""
         del self.pairs[name], self.replicas[name]
+        self.replicas.update_fence()
         self.replicas.changes.notify()
 
     def for_each_pair(self, prepare: Callable[[Pair], None]) -> None:

@@ -155,7 +155,6 @@ class SettingsChange:
         new = self._get_group(replica.settings.group, replica.identity.is_active_active)
         log.info("pair %s: consistency group %s -> %s", replica.identity.name, old.name, new.name)
         old.remove(replica.identity.name)
-        old.replicas.update_fence()
         self.group = new
         self._is_joining_after_move = replica.record.committed.is_joining
         replica.move_to(new.replicas)

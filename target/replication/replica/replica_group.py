@@ -147,12 +147,13 @@ class ReplicaGroup(dict[str, Replica]):
     def update_fence(self) -> None:
         """Let only the latest winner of the group's active/passive quorum disk write to the group's volumes.
 
-        If a hand-written group has several such disks, they may have different winners, and each fences only itself.
+        A hand-written group may have several such disks. If they have different winners, each fences only itself.
         """
         disks = {name: each for name, each in self.items() if each.identity.is_won_by_claim}
         winners = {name: each.record.find_sole_writer(each.identity.serial) for name, each in disks.items()}
         self.has_sole_quorum_disk = len(winners) == 1
-        self.winner = next(iter(winners.values())) if self.has_sole_quorum_disk else ""
+        hosts = set(winners.values()) - {""}
+        self.winner = hosts.pop() if len(hosts) == 1 else ""
         for name, replica in self.items():
             replica.unit.set_winner(winners.get(name, self.winner))
 

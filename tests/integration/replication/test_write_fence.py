@@ -12,6 +12,7 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairVerb
 from storage_model.protocol.paced_reserve import PACED_RESERVE_6
+from storage_model.protocol.pair_cdb import PairOut
 from target.testing.site import Site
 from tests.support.cdbs import RESERVE_6, write_cdb
 from tests.support.config_sections import PairSpec
@@ -288,9 +289,14 @@ async def test_hand_written_group_is_fenced_but_a_pair_outside_it_is_not(tmp_pat
         assert (await sites.arrays.a.status(QUORUM)).has_write_fence
 
 
-async def test_group_with_two_quorum_disks_reports_that_its_data_is_not_fenced(tmp_path: Path) -> None:
+async def test_group_with_two_quorum_disks_is_fenced_until_they_have_different_winners(tmp_path: Path) -> None:
     pairs = PairSpec("data0", group="g"), PairSpec("quorum1", quorum=True, group="g")
     async with cluster(tmp_path, *pairs, group="g") as sites:
         assert (await sites.host_b.execute(QUORUM, RESERVE_6)).status == GOOD
-        assert [await send(sites.host_a, write_cdb(0, 1), BLOCK, lun) for lun in (QUORUM, DATA)] == [CONFLICT, GOOD]
+        assert [await send(sites.host_a, write_cdb(0, 1), BLOCK, lun) for lun in (QUORUM, DATA)] == [CONFLICT] * 2
         assert not (await sites.arrays.a.status(QUORUM)).has_write_fence
+
+        second_disk = DATA + 1
+        await sites.arrays.a.control(second_disk, PairOut.SPLIT)
+        assert await send(sites.host_a, RESERVE_6, b"", second_disk) == GOOD
+        assert [await send(sites.host_a, write_cdb(0, 1), BLOCK, lun) for lun in (QUORUM, DATA)] == [CONFLICT, GOOD]
