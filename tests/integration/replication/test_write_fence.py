@@ -235,6 +235,24 @@ def test_claim_of_a_paced_renewal_that_outlives_its_session_does_not_win(pair, n
     assert (old.write(pair.a), new.write(pair.a)) == (CONFLICT, GOOD)
 
 
+def test_plan_of_a_move_out_of_the_group_shows_the_end_of_the_fence(pair, node) -> None:
+    old, new = node(pair.a, "old"), node(pair.a, "new")
+
+    def plan(name: str) -> str:
+        return pair.a.pairvol("volume", "set", name, "--group", "other", "--dry-run").stdout
+
+    assert "fence" not in plan("data")
+    hand_over(old, new)
+    new.quorum.release()
+    for name in ("data", "quorum"):
+        assert f"lift the fence of data, to which only {new.name} can write" in plan(name)
+
+    pair.a.pairvol("volume", "set", "data", "--group", "other")
+    assert old.write(pair.a) is GOOD
+    pair.a.pairvol("volume", "set", "data", "--group", "cluster")
+    assert (old.write(pair.a), old.write(pair.b), new.write(pair.a)) == (CONFLICT, CONFLICT, GOOD)
+
+
 @pytest.mark.parametrize("site_name", ["a", "b"])
 def test_confirmed_command_lifts_the_fence_of_a_stopped_cluster_until_the_next_win(pair, node, site_name) -> None:
     site = getattr(pair, site_name)
