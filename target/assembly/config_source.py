@@ -20,7 +20,7 @@ from target.configuration.derivation import Sources, derive_config, keep_closed
 from target.configuration.exposure import check_exposure
 from target.configuration.lun_history import LunHistory, LunRecord, assign_numbers
 from target.configuration.options import apply_options, parse_volume_option
-from target.configuration.schema import Document, write_table
+from target.configuration.schema import COMMAND_LINE, Document, write_table
 from target.configuration.volume_files import load_volume_option
 from target.emulator.device_profiles.attachment import attach_device_profile
 from target.migrations.state.conversion import StateConversion, WrittenConfiguration
@@ -178,7 +178,7 @@ class ConfigSource:
 
         credentials = os.environ.get("CREDENTIALS_DIRECTORY")
         own_source = f"{state_dir}/{SETTINGS_FILE}" if sources.file else str(state_dir)
-        source = self.config_file or ("command line" if self.volumes else own_source)
+        source = self.config_file or (COMMAND_LINE if self.volumes else own_source)
         config = read_document(document, source, os.path.abspath(credentials) if credentials else None)
         return replace(config, volumes=tuple(map(attach_device_profile, config.volumes)))
 

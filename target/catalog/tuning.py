@@ -131,4 +131,7 @@ def _parse_option(name: str, text: str, *, is_local: bool) -> Any:
     if is_local and options[name].needs_pair:
         problem = f"{spell_option(name)} does not apply to local volumes"
         raise UserError(problem, fix="give --active-active or --active-passive, or omit the option")
-    return options[name].parse(text, spell_option(name))
+    try:
+        return options[name].parse(text, spell_option(name))
+    except UserError as error:
+        raise UserError(str(error), fix=f'"{DEFAULT}" removes the setting') from None

@@ -32,6 +32,9 @@ from storage_model.options.sizes import format_copy_rate, parse_copy_rate
 Document: TypeAlias = dict[str, Any]
 """A parsed TOML file, or one of its tables."""
 
+COMMAND_LINE = "command line"
+"""The source of a configuration that has no file."""
+
 TYPE_NAMES = {str: "text", int: "a whole number", bool: "true or false", list: "a list", dict: "a table"}
 
 _Marker = TypeVar("_Marker")
@@ -118,7 +121,7 @@ class RecordedAs(FrozenStruct, frozen=True):
 class Table(FrozenStruct, frozen=True, kw_only=True):
     """The base class of the sections."""
 
-    origin: Annotated[Origin, NOT_A_KEY] = Origin("command line")
+    origin: Annotated[Origin, NOT_A_KEY] = Origin(COMMAND_LINE)
 
     @classmethod
     def implicit_values(cls, values: Document, position: int) -> Document:

@@ -15,6 +15,7 @@ from target.api.site_facts import VolumeVerb
 from target.catalog.tuning import NO_TUNING, Tuning
 from target.configuration.login import LoginConfig
 from target.configuration.schema import (
+    COMMAND_LINE,
     FILE_ONLY,
     NOT_A_KEY,
     RELOADABLE,
@@ -153,6 +154,16 @@ class EmulatedDisk(Protocol):
     def is_same_disk(self, one: "UnitIdentity", other: "UnitIdentity") -> bool: ...
 
 
+def explain_hand_written(subject: str, source: str, fix: str, option_fix: str = "") -> UserError:
+    """Return the error for a command that would change a hand-written volume.
+
+    ``fix`` is the edit to make instead. ``option_fix`` replaces it for ``--volume``, which no reload can change.
+    """
+    if source == COMMAND_LINE:
+        return UserError(f"{subject} is defined on the command line of the array", fix=option_fix or fix)
+    return UserError(f"{subject} is defined in {source}", fix=fix)
+
+
 class VolumeConfig(Table, frozen=True, kw_only=True):
     """One volume and its LUN. A key is also a setting of ``--volume``, unless it is ``FILE_ONLY``.
 
@@ -250,10 +261,11 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
         """True if the data outlives the process."""
         return self.file is not None or self.remote_url is not None
 
-    def check_is_managed(self, fix: str) -> None:
-        """Raise UserError if the volume is hand-written, so that no command may change it. ``fix`` is the edit."""
+    def check_is_managed(self, fix: str, option_fix: str = "") -> None:
+        """Raise UserError if the volume is hand-written. See :func:`explain_hand_written` for the fixes."""
         if not self.is_managed:
-            raise UserError(f"volume {self.name} is defined in {self.origin.source}", fix=fix)
+            source = COMMAND_LINE if self.origin.is_option else self.origin.source
+            raise explain_hand_written(f"volume {self.name}", source, fix, option_fix)
 
     @property
     def pairing_obstacle(self) -> str:

@@ -26,11 +26,11 @@ class _LiftRequest(Request, frozen=True):
 async def unfence(context: Context, request: UnfenceRequest) -> UnfenceResult:
     """Let all hosts write to a group again, until the next host wins its quorum disk."""
     pairs = ArrayPairs(context)
-    units = await find_selected(pairs, Selection(request.name))
+    fix = format_command("if a persistent reservation excludes a host, run pairvol volume unreserve {}", request.name)
+    units = await find_selected(pairs, Selection(request.name, local_fix=fix))
     group = units[0].status.group_name
     disks = [each.status for each in await add_group_members(pairs, units, {group}) if each.status.is_won_by_claim]
     if not disks:
-        fix = "pairvol volume list shows any persistent reservations"
         raise UserError(f"group {group} has no active/passive quorum disk, and so no fence", fix=fix)
 
     fenced = [disk for disk in disks if _check_can_lift(context, disk)]

@@ -19,7 +19,7 @@ from target.catalog.settings import Mode, VolumeSettings
 from target.catalog.tuning import NO_TUNING, Tuning
 from target.configuration.pairs import describe_settings
 from target.configuration.rules import SiteInventory
-from target.configuration.volumes import Pending, VolumeConfig, check_name
+from target.configuration.volumes import Pending, VolumeConfig, check_name, explain_hand_written
 from target.management.execution.context import Context, Site, handles, step
 from target.management.execution.space import measure_allocation
 from target.management.reconcile.site_volume import SiteVolume
@@ -135,7 +135,7 @@ def describe_volume(context: Context, volume: SiteVolume) -> VolumeSurvey:
 
     return VolumeSurvey(
         untuned_settings=replace(settings, tuning=NO_TUNING),
-        tuning=settings.tuning,
+        tuning=replace(settings.tuning, write_cache=settings.tuning.write_cache or volume_config.write_cache),
         location=str(volume.path or volume_config.remote_url or "memory"),
         wwid=unit.identity.linux_wwid,
         urls=tuple(f"iscsi://{portal.address}/{config.iqn}/{volume_config.lun}" for portal in list_portals(array)),
@@ -229,10 +229,10 @@ def list_dead_hosts(
     return tuple(hosts)
 
 
-def check_is_managed(site: InspectedSite, volume: VolumeSurvey, name: str, fix: str) -> None:
-    """Raise UserError if the volume is hand-written, so that no command may change it. ``fix`` is the edit."""
+def check_is_managed(site: InspectedSite, volume: VolumeSurvey, name: str, fix: str, option_fix: str) -> None:
+    """Raise UserError if the volume is hand-written. See ``explain_hand_written`` for the fixes."""
     if not volume.is_managed:
-        raise UserError(f"volume {name} at {site.facts.name} is defined in {site.facts.source}", fix=fix)
+        raise explain_hand_written(f"volume {name} at {site.facts.name}", site.facts.source, fix, option_fix)
 
 
 def describe_lost_registration(name: str, host: str) -> Loss:

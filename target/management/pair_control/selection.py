@@ -24,6 +24,8 @@ class Selection:
     pair: str | None = None
     site_option: str = ""
     """The option with which the command takes a site, if it has one."""
+    local_fix: str = ""
+    """The advice if ``name`` is a local volume or group. The default is to replicate it."""
 
     @property
     def names(self) -> list[str]:
@@ -60,7 +62,7 @@ async def find_selected(pairs: PairAccess, selection: Selection) -> list[PairUni
         if name in groups.members or (name in groups.by_name and not selection.is_single):
             kind = "volume" if name in groups.members else "group"
             command = format_command("pairvol volume set {} --active-active", name)
-            fix = f"to replicate it, run {command} or --active-passive"
+            fix = selection.local_fix or f"to replicate it, run {command} or --active-passive"
             raise UserError(f"{kind} {name} is local", fix=fix) from None
         _check_not_a_site(units, name, selection.site_option)
         raise UnknownName(str(error), name) from None

@@ -374,7 +374,9 @@ class SiteVolume:
         return base_directory(self._array.config) / f"{self.name}.bitmap"
 
     def _require_record(self) -> VolumeRecord:
-        self.require().check_is_managed("edit it there, and run pairvol config reload")
+        self.require().check_is_managed(
+            "edit it there, and run pairvol config reload", "edit its --volume, and restart the array"
+        )
         if (record := self.record) is None:
             raise UserError(f"another command has just removed volume {self.name}", fix="repeat the command")
         return record

@@ -105,6 +105,46 @@ async def test_removed_section_renumbers_no_lun_at_a_reload_or_a_restart(array: 
     assert (await manage(state, "volume add", name="new", size="1M"))["lun"] == 2
 
 
+async def refuse(state: Path, line: str) -> str:
+    status, _, error = await local_cli(state, *line.split())
+    assert status == 2, error
+    return error
+
+
+async def test_setting_of_a_volume_in_a_file_is_refused_with_its_key(array: ArrayProgram, tmp_path: Path) -> None:
+    state = tmp_path / "state"
+    assert 'set write_cache = "on" in its [[volumes]] section' in await refuse(state, "volume set db --write-cache on")
+    assert 'copy_priority = "low" for all volumes in [array]' in await refuse(
+        state, "volume set db --copy-priority low"
+    )
+    assert '"default" removes the setting' in await refuse(state, "volume set db --write-cache false")
+    assert "run pairvol volume unreserve db" in await refuse(state, "pair unfence db")
+
+    (tmp_path / "site.toml").write_text(CONFIG + 'write_cache = "on"')
+    await manage(state, "config reload")
+    assert "db: write cache on" in (await local_cli(state, "volume", "list")).output
+    assert (await local_cli(state, "volume", "set", "db", "--write-cache", "on")).status == 0
+    assert "delete write_cache from its [[volumes]]" in await refuse(state, "volume set db --write-cache default")
+
+
+async def test_change_of_a_volume_option_is_refused_with_a_restart(tmp_path: Path) -> None:
+    state = tmp_path / "state"
+    options = "--state-dir", str(state), "--portal", "127.0.0.1:0", "--volume", "1M,name=db,write-cache=on"
+    array = await ArrayProgram(tmp_path, *options, name="array").start()
+    try:
+        assert "db: write cache on" in (await local_cli(state, "volume", "list")).output
+        for line, edit in (
+            ("volume set db --write-cache off", "set write-cache=off in its --volume, and restart the array"),
+            ("volume set db --group shop", "set group=shop in its --volume, and restart the array"),
+            ("volume set db --copy-priority low", "start the array with --config FILE"),
+            ("volume grow db 2M", "raise the size in its --volume"),
+            ("volume remove db", "restart the array without its --volume"),
+        ):
+            assert f"is defined on the command line of the array; {edit}" in await refuse(state, line)
+    finally:
+        await array.stop()
+
+
 @pytest.fixture
 async def site(tmp_path: Path) -> AsyncIterator[ManagedSite]:
     site = ManagedSite(tmp_path, "berlin")

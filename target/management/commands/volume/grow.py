@@ -104,7 +104,10 @@ async def grow_volume(context: Context, request: VolumeGrowRequest) -> VolumeGro
 async def _grow(context: Context, order: _Order) -> VolumeGrowResult:
     """Execute the command. Raises UserError or _ScanNeeded."""
     volume = _require_volume(context, _SizeRequest(order.name))
-    volume.require().check_is_managed("raise its size there or enlarge its store, and run pairvol config reload")
+    volume.require().check_is_managed(
+        "raise its size there or enlarge its store, and run pairvol config reload",
+        "raise the size in its --volume or enlarge its store, and restart the array",
+    )
 
     if volume.origin is None:  # a local volume, which has no catalog entry
         absent_site = None

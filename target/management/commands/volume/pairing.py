@@ -241,12 +241,11 @@ def check_not_half_removed(site: InspectedSite, volume: VolumeSurvey, name: str)
 def _check_adoption(site: InspectedSite, volume: VolumeSurvey, name: str, settings: VolumeSettings) -> None:
     """Raise UserError unless an existing volume can become a replica."""
     where = f"volume {name} at {site.facts.name}"
-    adoption = format_command(
-        "delete its section there, run pairvol config reload, and add it with --file {} --local", volume.location
-    )
-    check_is_managed(
-        site, volume, name, format_command("run pairvol cci paircreate {}", name) if volume.has_pair else adoption
-    )
+    adoption = format_command("and add it with --file {} --local", volume.location)
+    fix = f"delete its section there, run pairvol config reload, {adoption}"
+    if volume.has_pair:
+        fix = format_command("run pairvol cci paircreate {}", name)
+    check_is_managed(site, volume, name, fix, f"restart the array without its --volume, {adoption}")
     if volume.is_offline:
         raise UserError(f"{where} is offline", fix="see pairvol health")
 

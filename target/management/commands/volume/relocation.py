@@ -50,7 +50,9 @@ async def try_relocate(context: Context, name: str, location: str) -> VolumeMove
     if can_rebuild and (name in array.volumes or store == old or not volume.is_managed):
         return None
 
-    volume.check_is_managed("edit its path there, and run pairvol config reload")
+    volume.check_is_managed(
+        "edit its path there, and run pairvol config reload", "edit the path in its --volume, and restart the array"
+    )
     assert old is not None
     if (served := array.volumes.get(name)) is not None:
         await _check_is_served_from(served, old, store)

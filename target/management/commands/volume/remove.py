@@ -155,7 +155,8 @@ def check_is_removable(site: InspectedSite, volume: VolumeSurvey, name: str) -> 
     """Raise UserError unless a command may remove the volume or its pair."""
     where = f"volume {name} at {site.facts.name}"
     first = "delete its pair with pairvol cci pairsplit -S, " if volume.is_paired else ""
-    check_is_managed(site, volume, name, f"{first}change its sections there, and run pairvol config reload")
+    fix = f"{first}change its sections there, and run pairvol config reload"
+    check_is_managed(site, volume, name, fix, "restart the array without its --volume")
     if volume.is_offline and volume.has_pair:
         raise UserError(f"{where} is offline, so its pair cannot be deleted", fix="see pairvol health")
 

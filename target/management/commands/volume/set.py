@@ -20,6 +20,7 @@ from target.catalog.catalog import Reconfiguration, Removal
 from target.catalog.groups import Group
 from target.catalog.settings import Mode, VolumeSettings
 from target.catalog.tuning import list_options
+from target.configuration.options import list_volume_settings
 from target.configuration.volumes import Pending, check_name
 from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
 from target.management.commands.snapshots import list_space_needs
@@ -326,7 +327,7 @@ async def _configure_local(
     site, volume = replica
     plan = Plan()
     if settings.group != volume.settings.group:
-        check_is_managed(site, volume, name, "set its key group there, and run pairvol config reload")
+        check_is_managed(site, volume, name, *_advise_edit("group", settings.group))
         plan = plan_membership(context, [site], name, settings)
         plan += Plan((f"put volume {name} into group {settings.group}",))
     if settings.tuning != volume.settings.tuning:
@@ -339,9 +340,29 @@ async def _configure_local(
 
 def _plan_tuning(sites: Sequence[InspectedSite], name: str, settings: VolumeSettings) -> Plan:
     """Plan to give a volume the tuning of ``settings``. Raises UserError."""
+    wanted = settings.tuning.as_options()
     for site, volume in list_replicas(sites):
-        check_is_managed(site, volume, name, "set the key in [array] there, and run pairvol config reload")
+        present = volume.tuning.as_options()
+        edits = [
+            _advise_edit(key, wanted.get(key, "")) for key in list_options() if wanted.get(key) != present.get(key)
+        ]
+        check_is_managed(site, volume, name, "; ".join(each[0] for each in edits), "; ".join(each[1] for each in edits))
     return Plan((f"give volume {name} {settings.tuning.describe() or 'the default tuning'}",))
+
+
+def _advise_edit(key: str, text: str) -> tuple[str, str]:
+    """Return how to give a hand-written volume a setting: in a file, and in ``--volume``. "" is the default."""
+    setting = key.replace("_", "-")
+    if setting not in list_volume_settings():
+        edit = f'set {key} = "{text}" for all volumes in [array]'
+        return f"{edit} there, and run pairvol config reload", f"start the array with --config FILE, and {edit} there"
+
+    in_file = f'set {key} = "{text}" in' if text else f"delete {key} from"
+    in_option = f"set {setting}={text} in" if text else f"delete {setting}= from"
+    return (
+        f"{in_file} its [[volumes]] section there, and run pairvol config reload",
+        f"{in_option} its --volume, and restart the array",
+    )
 
 
 def _find_reconfiguration(change: CatalogChange, name: str) -> Reconfiguration | None:
