@@ -218,7 +218,15 @@ def _summarize_volume(view: VolumeView) -> VolumeHealth:
 
 
 def _describe_state(view: VolumeView, status: PairStatus) -> str:
-    """Return the name of the state. The view knows of two conditions that the pair's own status may lack."""
+    """Return the name of the state, and any access of hosts to a split secondary.
+
+    The view knows of two conditions that the pair's own status may lack.
+    """
     if view.volume.service is Service.OFFLINE:
         return "offline"
-    return "split brain" if view.is_split_brain else status.state_name
+    if view.is_split_brain:
+        return "split brain"
+    if status.is_s_vol_open and status.can_reject_split_reads:
+        access = "writable" if view.has(StatusFlag.S_VOL_WRITABLE) else "readable"
+        return f"{status.state_name}, old data {access} at {status.site_of('s')}"
+    return status.state_name

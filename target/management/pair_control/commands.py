@@ -71,6 +71,7 @@ from target.management.pair_control.steps import (
     add_group_members,
     check_can_become_writable,
     check_incomplete,
+    check_not_split_read_only,
     choose_owner,
     follow_progress,
     parse_owner,
@@ -195,6 +196,7 @@ async def split(pairs: PairAccess, operator: Operator, request: SplitRequest) ->
     units = await find_selected(pairs, Selection(request.name, request.single))
     if request.writable:
         check_can_become_writable(units, "--writable")
+        check_not_split_read_only(units, "--writable")
     pending = [unit.status for unit in units if not _is_split_as(unit.status, request)]
     if not pending:
         await operator.present(Plan())

@@ -46,7 +46,7 @@ _DEFAULT_HINTS = {
     Refusal.COPYING: "; wait for the copy with pairvol pair wait {name:option}",
     Refusal.MIRRORING: "; suspend it with pairvol pair split {name:option}",
     Refusal.EPOCH_CHANGED: "; check pairvol status, then retry",
-    Refusal.ALREADY_SUSPENDED: "; resume replication with pairvol pair resync {name:option}",
+    Refusal.ALREADY_SUSPENDED: "; to overwrite the secondary and resume, run pairvol pair resync {name:option}",
     Refusal.NOT_CONFIGURED: "; both configurations need its [[pairs]] section",
     Refusal.OWNED: "; the primary moves when a host of the other site wins a RESERVE",
     Refusal.VOLUMES_DIFFER: "; see the array logs for the difference, and make both configurations match",

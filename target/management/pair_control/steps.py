@@ -49,7 +49,7 @@ async def plan_changes(pairs: PairAccess, units: list[PairUnit], command: PairCo
 
 
 def check_can_become_writable(units: list[PairUnit], option: str) -> None:
-    """Raise UserError if a split with ``option`` would not let hosts write to the secondary of each pair."""
+    """Raise UserError if a split with ``option`` can never let hosts write to the secondary of a pair."""
     for status in (unit.status for unit in units):
         name = status.volume_name
         if status.is_won_by_claim:
@@ -58,10 +58,18 @@ def check_can_become_writable(units: list[PairUnit], option: str) -> None:
         if status.is_active_active:
             problem = f"{option} does not apply to the active/active volume {name}, whose secondary forwards writes"
             raise UserError(problem, fix="omit the option; for a writable copy, export a snapshot")
-        is_read_only = status.state is PairState.PSUS and StatusFlag.S_VOL_WRITABLE not in status.flags
-        if is_read_only and len(units) > 1:  # the array refuses a single pair, but skips it in a group
-            problem = f"{name} is already split without {option}"
-            raise UserError(problem, fix=format_command("first run pairvol pair resync {:option}", status.selector))
+
+
+def check_not_split_read_only(units: list[PairUnit], option: str) -> None:
+    """Raise UserError if a pair is split without ``option``, so that only a new split can make it writable."""
+    for status in (unit.status for unit in units):
+        if status.state is PairState.PSUS and StatusFlag.S_VOL_WRITABLE not in status.flags:
+            resync = format_command("pairvol pair resync {:option} --wait", status.selector)
+            raise UserError(
+                f"{status.volume_name} is already split without {option}, and only a new split can allow writes",
+                fix=f"if {status.site_of('s')} may lose its data from the time of the split, overwrite that with"
+                f" {resync}, and repeat the command",
+            )
 
 
 async def check_can_delete(pairs: PairAccess, units: list[PairUnit]) -> None:

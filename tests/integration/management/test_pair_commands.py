@@ -139,10 +139,14 @@ async def test_split_secondary_is_readable_only_on_request(sites: Sites, site: s
     assert await sites.write("berlin")
 
     assert "would allow reads of db at paris" in await sites.plan(site, "split db --readable")
-    await sites.succeed(site, "split db --readable")
+    state = "split, old data readable at paris"
+    assert await sites.succeed(site, "split db --readable") == both(state, "berlin")
+    assert (await local_cli(sites.at(site).state, "status")).output.count(state) == 2
+    error = await sites.refuse(site, "split log --writable --accept data:log")
+    assert "if paris may lose its data from the time of the split, overwrite that with pairvol pair resync log" in error
     assert (await sites.change_nothing(site, "split db --readable")).status == 0
     assert await is_readable() == [True, True] and sites.list_writers() == [["berlin"], []]
-    await sites.succeed(site, "split db")
+    assert await sites.succeed(site, "split db") == both("split", "berlin")
     assert await is_readable() == [False, False]
 
     await sites.succeed(site, "resync db --wait")
@@ -165,7 +169,7 @@ async def test_single_selects_the_volume_instead_of_its_group(sites: Sites) -> N
 
 @pytest.mark.parametrize("site", SITES)
 async def test_resync_discards_writes_to_the_secondary_only_with_force(sites: Sites, site: str) -> None:
-    await sites.succeed(site, "split db --writable --accept data:db")
+    assert "db: split, old data writable at paris" in await sites.succeed(site, "split db --writable --accept data:db")
     assert await sites.write("paris")
     error = await sites.refuse(site, "resync db")
     assert "the writes to db that only paris has are discarded" in error and NEEDS_CONFIRMATION in error

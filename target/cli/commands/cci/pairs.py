@@ -51,6 +51,7 @@ from target.management.pair_control.selection import fetch_problems
 from target.management.pair_control.steps import (
     check_can_become_writable,
     check_can_delete,
+    check_not_split_read_only,
     follow_progress,
     plan_changes,
 )
@@ -265,6 +266,8 @@ async def _select(pairs: SessionPairs, args: argparse.Namespace) -> tuple[list[P
         check_advice((await pairs.report_array()).health, advice_id)
     if PairOption.S_VOL_WRITABLE in command.options:
         check_can_become_writable(units, "-rw")
+        if len(units) > 1:  # the array refuses a single pair, with CCI's exit status, but skips it in a group
+            check_not_split_read_only(units, "-rw")
     if command.service_action is PairOut.DELETE:
         await check_can_delete(pairs, units)
     return units, command
