@@ -139,7 +139,7 @@ class Admission:
         winner = lu.write_fence.winner
         if winner and winner != nexus.initiator_name and lu.pair is not None and _is_fenced(lu, nexus, row, cdb):
             if cdb:  # the fast path also checks for writes that no host has sent
-                lu.write_fence.log_refusal(lu.lun, nexus, row.name, is_event=not lu.pair.is_quorum)
+                lu.write_fence.log_refusal(lu.pair.status, nexus, row.name, is_event=not lu.pair.is_quorum)
             return ScsiStatus.RESERVATION_CONFLICT
 
         # Last, because a write that gets this far may make its host the owner of a quorum volume.

@@ -5,10 +5,13 @@ Only the host that has last won that disk may change the LU. ``ReplicaGroup.upda
 
 import logging
 from asyncio import Event
+from collections.abc import Callable
 from typing import Protocol
 
 from storage_model.event_marks import STEP
 from storage_model.nexus import ITNexus
+from storage_model.protocol.pair_status import PairStatus
+from storage_model.shell import format_command
 
 log = logging.getLogger("pairvol.scsi")
 
@@ -49,19 +52,25 @@ class WriteFence:
         name = nexus.initiator_name
         return self.winner not in ("", name) and (contenders is None or name in contenders)
 
-    def log_refusal(self, lun: int, nexus: ITNexus, command: str, *, is_event: bool) -> None:
+    def log_refusal(
+        self, get_status: Callable[[], PairStatus], nexus: ITNexus, command: str, *, is_event: bool
+    ) -> None:
         """Log the first refused command of each host since the last win, and perhaps list it in ``pairvol events``."""
         name = nexus.initiator_name
         if name in self._logged or len(self._logged) >= MAX_LOGGED_HOSTS:
             return
         self._logged.add(name)
+
+        status = get_status()
         log.log(
             logging.WARNING if is_event else logging.INFO,
-            "LUN %d: RESERVATION CONFLICT for %s from %s: the host is fenced, because %s has last won the group's"
-            " quorum disk; it can write after its own win, or after pairvol pair unfence",
-            lun,
+            "volume %s: RESERVATION CONFLICT for %s from %s: the host is fenced, because %s has last won the quorum"
+            " disk of group %s; it can write after its own win, or after %s",
+            status.volume_name,
             command,
             name,
             self.winner,
+            status.group_name,
+            format_command("pairvol pair unfence {}", status.group_name),
             extra=None if is_event else STEP,
         )

@@ -107,6 +107,7 @@ def test_former_owner_changes_nothing_through_either_array(pair, node, site_name
     lines = [each.getMessage() for each in caplog.records if f"from {old.name}" in each.getMessage()]
     assert len(lines) == 2, "one line at each array"
     assert f"the host is fenced, because {new.name} has last won" in lines[0]
+    assert lines[0].startswith("volume data: ") and "the quorum disk of group cluster;" in lines[0]
     assert write(site.device(DATA, retry_unit_attention=True)) is GOOD, "a fixture does not fence a plain device"
 
 
