@@ -70,7 +70,7 @@ def check_site(site: SiteFacts) -> Iterator[Finding]:
         if risk := _describe_space_risk(site, each):
             text = f"{each.path} has only {format_bytes(each.free_bytes)} free, of {format_bytes(each.total_bytes)}"
             fixes = suggest_freeing_space(site, each)
-            yield Finding(Kind.LOW_SPACE, name, text, f"free space there, or {risk}", site=name, fixes=fixes)
+            yield Finding(Kind.LOW_SPACE, name, text, risk, site=name, fixes=fixes)
 
     if site.link is not None and site.link.settings_problem:
         yield Finding(Kind.LINK_SETTINGS, name, site.link.settings_problem, site=name)
@@ -192,16 +192,20 @@ def check_rekey(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
 
 
 def _describe_space_risk(site: SiteFacts, file_system: FileSystemFacts) -> str:
-    """Return the consequence if a file system that is low on space fills further, or "" if it is not low."""
+    """Return the advice and the consequences for a file system that is low on space, or "" if it is not low."""
     reserve_bytes = compute_reserve_bytes(file_system.total_bytes)
+    is_reached = file_system.free_bytes < reserve_bytes
     risks = []
     if file_system.snapshot_volumes and file_system.free_bytes < _compute_snapshot_warning_bytes(site, file_system):
-        risks.append(f"writes to {list_names(sorted(file_system.snapshot_volumes))} will fail")
+        outcome = "fail if a snapshot needs the old data" if is_reached else "will fail"
+        risks.append(f"writes to {list_names(sorted(file_system.snapshot_volumes))} {outcome}")
     if site.vault is not None and file_system.has_state_directory and file_system.free_bytes < 2 * reserve_bytes:
-        risks.append("the vault will refuse transfers")
+        risks.append("the vault refuses transfers" if is_reached else "the vault will refuse transfers")
+    if risks and is_reached:
+        return f"{', and '.join(risks)}, until more than {format_bytes(reserve_bytes)} is free there"
     if risks:
-        return f"{' and '.join(risks)} below {format_bytes(reserve_bytes)}"
-    return "writes will fail" if _is_low_on_space(file_system) else ""
+        return f"free space there, or {' and '.join(risks)} below {format_bytes(reserve_bytes)}"
+    return "free space there, or writes will fail" if _is_low_on_space(file_system) else ""
 
 
 def _compute_snapshot_warning_bytes(site: SiteFacts, file_system: FileSystemFacts) -> float:

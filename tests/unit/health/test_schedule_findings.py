@@ -70,7 +70,7 @@ def test_vault_advises_to_stop_expecting_an_overdue_backup() -> None:
 def test_full_vault_threatens_transfers_and_not_its_points() -> None:
     disk = FileSystemFacts("/srv", 100 << 30, 1 << 30, has_state_directory=True)
     (finding,) = evaluate_health(SiteFacts("oslo", "3", file_systems=(disk,), vault=VaultFacts()), None, {}, 0).findings
-    assert finding.detail == "free space there, or the vault will refuse transfers below 4.0 GiB"
+    assert finding.detail == "the vault refuses transfers, until more than 4.0 GiB is free there"
     assert not finding.fixes
 
 

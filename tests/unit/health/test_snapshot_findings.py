@@ -79,6 +79,13 @@ def test_low_space_is_reported_before_writes_fail() -> None:
         assert describe(NIGHTLY, harmless).startswith("HEALTHY")
 
 
+@pytest.mark.parametrize("free_bytes", [0, 3 * GIB])
+def test_writes_are_said_to_fail_once_the_reserve_is_reached(free_bytes: int) -> None:
+    text = describe(NIGHTLY, FileSystemFacts("/srv", 1000 * GIB, free_bytes, snapshot_volumes=("db",)))
+    assert "writes to db fail if a snapshot needs the old data, until more than 4.0 GiB is free" in text
+    assert "will fail" not in text
+
+
 def test_warning_comes_earlier_if_the_snapshots_can_grow_by_more() -> None:
     def list_kinds(size_bytes: int, free_bytes: int) -> list[Kind]:
         volume = VolumeFacts("db", 0, size_bytes)
