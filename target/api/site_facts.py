@@ -216,6 +216,8 @@ class VolumeFacts(Message, frozen=True, omit_defaults=True):
     read_failure: ReadFailure | None = None
     store_problem: str = ""
     """The reason why the store has not been reopened since its handle died, or "" if that handle works."""
+    foreign_write_at: float | None = None
+    """The time at which another program was found to have changed a local volume, until its data is accepted."""
 
     def list_writers(self, *states: WriteState) -> list[str]:
         """Return the hosts whose writes are in one of ``states``."""

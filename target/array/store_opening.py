@@ -16,7 +16,7 @@ from storage_model.volume import VolumeError
 from target.array.backends import Backend, grow_to_configured_size
 from target.array.filter_opening import find_former_name
 from target.array.storage import Storage
-from target.array.store_identity import OPEN_TIMEOUT_SECONDS, Examination, StoreIdentity
+from target.array.store_identity import OPEN_TIMEOUT_SECONDS, Examination, StoreIdentity, explain_file_size
 from target.array.volume_context import VolumeContext
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import StoredPair, check_backing_store, format_move
@@ -25,6 +25,7 @@ from target.configuration.volume_files import base_directory, check_not_misplace
 from target.configuration.volumes import VolumeConfig
 from target.snapshots.file_store import SideFileDirectory, check_has_no_side_files
 from target.snapshots.interfaces import SideFileStore
+from target.state.store_verdict import StoreVerdict
 from target.volumes.block_device import is_missing_device
 from target.volumes.companion_files import is_placeholder
 from target.volumes.path_errors import StoreMissing
@@ -75,6 +76,10 @@ async def open_store(
         if not is_new:
             examined = await identity.examine(config)
             await identity.enforce(examined)
+        # The size of a managed volume cannot be omitted, as the error of the open would advise.
+        is_short = old_size_bytes is None and examined.size_bytes < (config.size_bytes or 0)
+        if is_short and config.is_managed and examined.verdict is StoreVerdict.REWRITTEN:
+            raise explain_file_size(path, examined.size_bytes, config.size_bytes or 0)
 
     backend = await storage.open_backend(config, array, old_size_bytes, context.free_space)
     try:
@@ -87,6 +92,9 @@ async def open_store(
         if examined.verdict.is_recognized:
             content = None if backend.content is None else examined.samples
             backend = replace(backend, volume_id=examined.volume_id, content=content)
+        elif examined.verdict is StoreVerdict.REWRITTEN and backend.content is not None and not identity.pair:
+            content = replace(backend.content, foreign_write_at=examined.samples.foreign_write_at)
+            backend = replace(backend, content=content)
 
         check_backing_store(array, config, backend.persistent_id, backend.store.size_bytes, stored)
         await _adopt_store(identity, backend, examined, was_served=was_served)

@@ -574,6 +574,7 @@ class HealthMonitor:
             store_problem=self._volumes.dead_stores.get_problem(name),
             writes=self._observe_writes(unit, at_peer.get(pair)),
             read_failure=None if volume is None else self._reads.failures.get(volume),
+            foreign_write_at=None if volume is None else volume.foreign_write_at,
         )
         return facts if control is None else self._add_pair_facts(facts, unit, control, now)
 

@@ -50,6 +50,8 @@ class AcceptResult(Message, frozen=True):
     wwid: str
     problem: str
     wwid_changes: WwidChanges = WwidChanges()
+    suspect_snapshots: tuple[str, ...] = ()
+    """The snapshots that may still have wrong data, until a request with ``same_data``."""
 
 
 def is_url(location: str) -> bool:

@@ -394,7 +394,7 @@ def _add_accept_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "name",
         metavar="NAME",
-        help="an offline volume, one whose file was touched, or a local one that has lost writes",
+        help="an offline volume, one whose file was touched or changed, or a local one that has lost writes",
     )
     parser.add_argument(
         "--same-data", action="store_true", help="the store has the right data: keep the WWID and the snapshots"
@@ -403,7 +403,13 @@ def _add_accept_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _format_accepted(result: AcceptResult) -> str:
     state = f"is not in service: {result.problem}" if result.problem else f"is online, with WWID {result.wwid}"
-    return join_lines((f"volume {result.name} at {result.site} {state}", *result.wwid_changes.list_steps()))
+    lines = [f"volume {result.name} at {result.site} {state}", *result.wwid_changes.list_steps()]
+    if result.suspect_snapshots:
+        lines += (
+            f"Its snapshots may still have wrong data, and cannot be exported: {', '.join(result.suspect_snapshots)}",
+            format_command("  Delete them or, to use them anyway: pairvol volume accept {} --same-data", result.name),
+        )
+    return join_lines(lines)
 
 
 def _add_activate_arguments(parser: argparse.ArgumentParser) -> None:

@@ -300,6 +300,9 @@ def check_disks(view: VolumeView) -> Iterator[Finding]:
             yield view.report(Kind.DISK_FAILED, text, detail, fix, site=site, since=since)
 
         is_explained = bool(volume.store_problem) and not is_paired
+        if volume.foreign_write_at is not None:
+            yield _report_foreign_write(view, site, volume)
+            is_explained |= volume.read_failure is not None and not volume.read_failure.is_whole_disk
         if volume.read_failure is not None and not is_explained:
             yield _report_read_failure(view, site, volume, volume.read_failure)
 
@@ -344,6 +347,15 @@ def _report_read_failure(view: VolumeView, site: str, volume: VolumeFacts, failu
     text = f"disk reads fail at {site}"
     detail = "check the disk and its file system; the array's log has the error"
     return view.report(Kind.DISK_UNREADABLE, text, detail, *fixes, site=site, since=failure.since, level=level)
+
+
+def _report_foreign_write(view: VolumeView, site: str, volume: VolumeFacts) -> Finding:
+    text = f"another program or the disk has changed the store at {site}"
+    detail = "hosts and snapshots may return wrong data"
+    if volume.read_failure is not None:
+        detail += f", and reads fail at byte {volume.read_failure.offset_bytes}, as they do in a truncated file"
+    fix = Fix.of(f"After checking or restoring the data, at {site}", advise("volume accept", volume.name))
+    return view.report(Kind.MISMATCH, text, detail, fix, site=site, since=volume.foreign_write_at)
 
 
 def _report_dead_store(view: VolumeView, site: str, problem: str, *, is_paired: bool) -> Finding:

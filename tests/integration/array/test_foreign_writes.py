@@ -10,13 +10,18 @@ from pathlib import Path
 
 import pytest
 
+from target.api.health_report import Kind
+from target.api.site_facts import ReadFailure, SiteFacts, VolumeFacts
 from target.array import store_stamps
 from target.array.array import Array
+from target.health.evaluate import evaluate_health
 from target.testing.harness.waiting import wait_until
 from target.volumes import file_volume, foreign_writes, store_access
 from target.volumes.file_opening import extend_file, probe_file
 from tests.support import handoff_loop
+from tests.support.array_process import running_array
 from tests.support.loop_device import AttachLoop
+from tests.support.management import local_cli, manage
 from tests.support.snapshot_array import FILE, NEW, OLD, SIZE_BYTES, running
 
 DD = "dd if=/dev/urandom of=$0 bs=512 seek=1033 count=1 conv=notrunc status=none"
@@ -62,6 +67,76 @@ async def test_foreign_write_makes_the_snapshots_suspect_and_ends_the_backup_his
         await shell(script, tmp_path / "v.img")
         await wait_until(lambda: is_suspect(array), what="the suspicion")
         assert array.volumes["v"].content.record.was_emptied
+
+
+async def is_reported(state: Path) -> bool:
+    return any("has changed the store" in each["text"] for each in (await manage(state, "health"))["findings"])
+
+
+@asynccontextmanager
+async def serving(tmp_path: Path) -> AsyncIterator[Path]:
+    """Run an array process, and yield its state directory."""
+    state = tmp_path / "state"
+    async with running_array(tmp_path, "--portal", "127.0.0.1:0", "--state-dir", str(state), "--volume", "1MiB"):
+        yield state
+
+
+async def add_volume_and_run(script: str, state: Path, *, has_snapshot: bool) -> None:
+    """Add the volume v, whose samples have data, and wait until health reports the change that ``script`` makes."""
+    (file := state.parent / "v.img").write_bytes(OLD * 256)
+    await manage(state, "volume add", name="v", size="1MiB", file=str(file), mode="local", force=True)
+    if has_snapshot:
+        await manage(state, "snapshot create", name="v", snapshot="s")
+    await asyncio.sleep(MTIME_TICK_SECONDS)
+    assert not await is_reported(state)
+    await shell(script, file)
+    await wait_until(lambda: is_reported(state), what="the finding")
+
+
+@pytest.mark.slow
+async def test_finding_outlasts_a_restart_and_accept_names_the_suspect_snapshots(tmp_path: Path) -> None:
+    async with serving(tmp_path) as state:
+        await add_volume_and_run(DD, state, has_snapshot=True)
+    async with serving(tmp_path):
+        health = await local_cli(state, "health")
+        assert health.status == 1 and "pairvol volume accept v" in health.output
+        accepted = await local_cli(state, "volume", "accept", "v")
+        assert "cannot be exported: s" in accepted.output and "volume accept v --same-data" in accepted.output
+        assert not await is_reported(state)
+        assert not (await manage(state, "volume accept", name="v", same_data=True))["suspect_snapshots"]
+
+
+@pytest.mark.slow
+async def test_truncated_file_is_accepted_once_it_has_its_size_and_then_survives_a_restart(tmp_path: Path) -> None:
+    async with serving(tmp_path) as state:
+        await add_volume_and_run("dd if=/dev/urandom of=$0 bs=64k count=1 status=none", state, has_snapshot=True)
+        refused = await local_cli(state, "volume", "accept", "v")
+        assert refused.status and f"truncate -s 1048576 {tmp_path}/v.img" in refused.error
+        os.truncate(tmp_path / "v.img", 1 << 20)
+        accepted = await manage(state, "volume accept", name="v", same_data=True)
+        assert not accepted["suspect_snapshots"] and not await is_reported(state)
+    async with serving(tmp_path):
+        assert (await manage(state, "health"))["level"] == "healthy"
+        assert (await manage(state, "volume accept", name="v"))["wwid"] == accepted["wwid"]
+
+
+@pytest.mark.slow
+async def test_finding_outlasts_the_repair_of_a_truncated_file_after_a_restart(tmp_path: Path) -> None:
+    async with serving(tmp_path) as state:
+        await add_volume_and_run("truncate -s 64K $0", state, has_snapshot=False)
+    async with serving(tmp_path):
+        health = (await local_cli(state, "health")).output
+        assert "truncate -s 1048576" in health and "omit the size" not in health
+        os.truncate(tmp_path / "v.img", 1 << 20)
+        await manage(state, "config reload")
+        assert await is_reported(state)
+
+
+def test_failed_read_of_a_changed_store_is_no_bad_block() -> None:
+    failure = ReadFailure(offset_bytes=8192, since=2.0, is_whole_disk=False)
+    volume = VolumeFacts("v", 0, SIZE_BYTES, read_failure=failure, foreign_write_at=1.0)
+    (finding,) = evaluate_health(SiteFacts("berlin", "1", (volume,)), None, {}, 3.0).findings
+    assert finding.kind is Kind.MISMATCH and "reads fail at byte 8192" in finding.detail
 
 
 async def test_foreign_write_to_a_device_is_noticed(tmp_path: Path, attach_loop: AttachLoop) -> None:
@@ -118,6 +193,7 @@ async def test_harmless_programs_raise_no_suspicion(
         await asyncio.gather(host, return_exceptions=True)
     async with running(tmp_path) as array:
         assert not is_suspect(array) and "has changed its store" not in caplog.text
+        assert array.volumes["v"].foreign_write_at is None
 
 
 @pytest.mark.parametrize("change", ["write", "write_now", "fua", "atomic", "unmap", "grow"])

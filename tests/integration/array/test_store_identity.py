@@ -326,7 +326,7 @@ async def test_same_data_is_refused_for_a_file_of_another_volume_or_size(tmp_pat
     async with running_array(tmp_path, *arguments):
         health = (await local_cli(state, "health")).output
         assert "volume accept v" in health and "volume accept w" not in health
-        for name, message in (("v", "has the ID of another volume"), ("w", "it has 4096 bytes")):
+        for name, message in (("v", "has the ID of another volume"), ("w", "4096 bytes.*with zeros.*truncate")):
             with pytest.raises(UserError, match=message):
                 await manage(state, "volume accept", name=name, same_data=True, force=True)
     assert [read_volume_id(state / f"{name}.img") for name in "vw"] == [other_id, None]
