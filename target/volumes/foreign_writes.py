@@ -3,10 +3,11 @@
 Linux reports that a program has closed the store after opening it for writing, but not whether it has written. The
 mtime decides that: if it is later than the end of the array's own last change, another program has set it.
 
-The mtime proves nothing in three cases, and the close then only raises a doubt:
+The mtime proves nothing in four cases, and the close then only raises a doubt:
 
 - A host has written since, and so has replaced the mtime.
 - The attributes have changed too, as ``touch`` changes them.
+- The file has become larger than the volume, as ``truncate`` makes it before a ``volume grow``.
 - The file system is not local, so that the mtime is the time of the writeback, by another machine's clock.
 """
 
@@ -52,6 +53,7 @@ class ForeignWrites:
         self._lock = asyncio.Lock()
         self._is_paused = False
         self._known_mtime_ns = 0  # one that has been examined
+        self._known_size_bytes = 0
         self._clock_offset = _measure_clock_offset()
         self._tasks = BackgroundTasks(f"volume file {store.path}")
         self.restart()
@@ -110,17 +112,19 @@ class ForeignWrites:
                 return
             self._events.deliver()
             events, self._unexamined = self._unexamined, _NO_EVENTS
-            mtime_ns = 0
+            mtime_ns = size_bytes = 0
             with suppress(OSError, StoreUnresponsive):  # health reports the disk
                 async with self._events.turns:
-                    mtime_ns = await access_store(store.path, self._read_local_mtime)
+                    mtime_ns, size_bytes = await access_store(store.path, self._read_local_status)
 
             # A change of the attributes during that read may have caused its result.
             self._events.deliver()
-            is_touched = FileEvent.ATTRIBUTES in events | self._unexamined
+            is_extended = size_bytes > max(store.size_bytes, self._known_size_bytes)
+            is_touched = is_extended or FileEvent.ATTRIBUTES in events | self._unexamined
             is_foreign = not is_touched and mtime_ns != self._known_mtime_ns and self._follows_own_changes(mtime_ns)
             if mtime_ns:
                 self._known_mtime_ns = mtime_ns
+                self._known_size_bytes = size_bytes
                 self._clock_offset = _measure_clock_offset()
             else:
                 self._unexamined |= events & FileEvent.ATTRIBUTES  # that excuses the next mtime instead
@@ -131,10 +135,13 @@ class ForeignWrites:
                 elif FileEvent.WRITER_CLOSED in events:
                     await self._on_doubt()
 
-    def _read_local_mtime(self) -> int:
-        """Return the mtime in ns, or 0 if the file system is not local. Blocks; raises OSError."""
+    def _read_local_status(self) -> tuple[int, int]:
+        """Return the mtime in ns and the size in bytes, or zeros on a remote file system. Blocks; raises OSError."""
         descriptor = self._store.file.descriptor
-        return os.fstat(descriptor).st_mtime_ns if is_on_local_fs(descriptor) else 0
+        if not is_on_local_fs(descriptor):
+            return 0, 0
+        status = os.fstat(descriptor)
+        return status.st_mtime_ns, status.st_size
 
     def _follows_own_changes(self, mtime_ns: int) -> bool:
         if self._store.is_writing:  # first, because a thread sets ``changed_at`` before it ends its write

@@ -221,6 +221,15 @@ async def change_and_check(tmp_path: Path, change: str) -> None:
         assert not is_suspect(array)
 
 
+async def test_extension_before_a_growth_is_not_foreign_but_a_later_write_is(tmp_path: Path) -> None:
+    async with with_snapshot(tmp_path) as array:
+        await shell("truncate -s 2M $0", tmp_path / "v.img")
+        await settle(array)
+        assert array.volumes["v"].foreign_write_at is None
+        await shell(DD, tmp_path / "v.img")
+        await wait_until(lambda: is_suspect(array), what="the suspicion")
+
+
 async def test_long_growth_is_not_foreign(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     may_end = threading.Event()
 
