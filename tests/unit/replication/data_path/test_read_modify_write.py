@@ -136,19 +136,22 @@ async def test_queued_command_of_former_owner_is_aborted(cdb: bytes, data: bytes
         await pair.mirror()
         former = host(pair.a, "former", 1)
         latter = host(pair.a, "latter", 2)
-        for owner in (former, latter):
-            await pair.split()
-            await pair.a.do(PairVerb.RESYNC, claim=owner.nexus)
-            await pair.until(PairState.PAIR)
-            if owner is former:
-                assert await former.answer(write_cdb(0), block("0")) is GOOD
-                pair.a.disk.volume.hold("read")
-                first = asyncio.create_task(former.answer(COMPARE_AND_WRITE, swap("0", "1")))
-                await pair.quiet()
-                late = asyncio.create_task(former.answer(cdb, data))
-                await pair.quiet()
+        await pair.split()
+        await pair.a.do(PairVerb.RESYNC, claim=former.nexus)
+        await pair.until(PairState.PAIR)
+        assert await former.answer(write_cdb(0), block("0")) is GOOD
+        pair.a.disk.volume.hold("read")
+        tasks = [former.task(COMPARE_AND_WRITE, swap("0", "1")), former.task(cdb, data)]
+        running = asyncio.gather(*map(pair.a.server.execute, tasks))
+        await pair.quiet()
+
+        await pair.split()
+        win = asyncio.create_task(pair.a.do(PairVerb.RESYNC, claim=latter.nexus))
+        await pair.until(PairState.PAIR)
+        assert not win.done()  # it waits for the former owner's commands
         pair.a.disk.volume.release("read")
-        assert (await first, await late) == (ABORTED, ABORTED)
+        await asyncio.gather(win, running)
+        assert [task.abort_outcome.status.name for task in tasks] == ["TASK_ABORTED"] * 2
         assert pair.a.stored(0) == pair.b.stored(0) == "0"
         assert await latter.answer(write_cdb(0), block("mine")) is GOOD
 
