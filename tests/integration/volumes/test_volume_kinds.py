@@ -38,7 +38,8 @@ async def test_full_volume_allocates_space_and_thin_volume_frees_it(tmp_path: Pa
         assert (await session.execute(0, read_cdb(0, 8), b"", 4096)).data_in == bytes(4096)
         assert (await session.execute(1, read_cdb(0, 8), b"", 4096)).data_in == b"d" * 4096
         await session.logout()
-    assert (thin.stat().st_blocks, full.stat().st_blocks * 512 >= MIB) == (0, True)
+        # The stop adds an extended attribute, which can take a block.
+        assert (thin.stat().st_blocks, full.stat().st_blocks * 512 >= MIB) == (0, True)
 
 
 @pytest.mark.slow
