@@ -20,6 +20,7 @@ NO = "No"
 RESERVED_VALUES = (REJECT, NOT_UNDERSTOOD, IRRELEVANT)
 
 MAX_KEY_LENGTH = 63  # §6.1
+MAX_PADDING_BYTES = 128
 MAX_PAIRS = 128  # pairvol's limit; the standard defines fewer than forty keys
 
 
@@ -137,6 +138,8 @@ def parse_pairs(data: Buffer, max_pairs: int = MAX_PAIRS) -> list[tuple[str, str
         if not equals or not 1 <= len(key) <= MAX_KEY_LENGTH or not key.isascii():
             raise _initiator_error("text has an item that is not key=value with an ASCII key of 1 to 63 bytes")
         pairs.append((key, value))
+    if text.count("\0") > len(pairs) + MAX_PADDING_BYTES:
+        raise _initiator_error(f"more than {MAX_PADDING_BYTES} bytes of padding in one text")
     return pairs
 
 
