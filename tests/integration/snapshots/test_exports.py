@@ -132,14 +132,24 @@ async def test_writable_export_survives_a_crash_and_is_discarded_by_the_unexport
     assert read_letters(export, 0, 2) == b"aa" and await site.list_findings() == []
 
 
-async def test_damaged_snapshot_ends_its_export(site: Site) -> None:
+async def test_damaged_region_fails_only_its_reads(site: Site) -> None:
     await site.snapshot("export", host=BACKUP, writable=False)
     export = site.disk(BACKUP, 1)
     (side_file,) = site.state.glob("db.vol.snapshots/*")
     with side_file.open("r+b") as file:
         file.seek(2 << 16)
         file.write(b"damage")
-    assert (export.send("READ(10)").sense, export.send("READ(10)", lba=2000).sense) == ("3/11/00", NO_SUCH_LUN)
+    assert (export.send("READ(10)").sense, export.send("READ(10)", lba=2000).sense) == ("3/11/00", None)
+
+
+async def test_truncated_side_file_ends_the_export(site: Site) -> None:
+    await site.snapshot("export", host=BACKUP, writable=False)
+    await site.stop()
+    (side_file,) = site.state.glob("db.vol.snapshots/*")
+    with side_file.open("r+b") as file:
+        file.truncate(2 << 16)
+    await site.start()
+    assert site.disk(BACKUP, 1).send("READ(10)", lba=2000).sense == NO_SUCH_LUN
     assert read_letters(site.disk(APP, 0)) == b"b"
     with pytest.raises(UserError, match="is invalid"):
         await site.snapshot("export", host=BACKUP)

@@ -346,7 +346,7 @@ async def advised_resync_outlasts_a_link_flap_but_not_the_other_choice(world: Wo
         await asyncio.sleep(START_SECONDS)
     await world.must(f"{choices['berlin']} --wait", "paris")
 
-    await world.must("pair split log")
+    await world.must("pair split log --readable")
     await expect_refusal(world, choices["paris"], "this advice is out of date")
     assert await has_data(world, "log", NEW_DATA)
 
