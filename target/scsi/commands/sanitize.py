@@ -137,9 +137,9 @@ async def _run_operation(
         await _wait_for_other_tasks(lu, task)
 
     background = BackgroundOperation(lu, operation)
-    task.on_abort = background.wake_waiters
     await _await_metadata_save(background.begin(prepare()))
 
+    task.on_abort = background.wake_waiters
     while not immediate and background.is_running and not task.is_aborted:
         await background.wait_for_progress()
     if not immediate and background.has_failed:
@@ -199,7 +199,10 @@ async def _wait_for_other_tasks(lu: LogicalUnit, task: ScsiTask) -> None:
 
     This waits for older tasks and HEAD OF QUEUE tasks; all others have been rejected or wait for ``task``. It does not
     wait for PERSISTENT RESERVE OUT, which writes no blocks, because a PREEMPT AND ABORT may itself be waiting for
-    ``task``. Raises ``CheckCondition`` if ``task`` is aborted during the wait.
+    ``task``.
+
+    Raises ``CheckCondition`` as soon as ``task`` is aborted, because the other tasks may be queued behind the PREEMPT
+    AND ABORT that waits for its end.
     """
     others = []
     older = True
@@ -211,8 +214,10 @@ async def _wait_for_other_tasks(lu: LogicalUnit, task: ScsiTask) -> None:
         elif older or other.attribute is TaskAttribute.HEAD_OF_QUEUE:
             others.append(other)
 
-    ended = Event()
-    lu.tasks.call_when_ended(others, ended.set)
-    await ended.wait()
+    if not task.is_aborted:
+        woken = Event()
+        task.on_abort = woken.set
+        lu.tasks.call_when_ended(others, woken.set)
+        await woken.wait()
     if task.is_aborted:
         raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)  # never sent to the initiator

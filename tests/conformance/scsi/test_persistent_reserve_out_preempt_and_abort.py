@@ -244,3 +244,28 @@ async def test_preempted_command_that_waits_for_older_commands_does_not_deadlock
         await running
     await wait_until(lambda: pr.bench.lu.operation is None, what="the operation's end")
     await pr.bench.good(READ, nexus=NEXUS_B)
+
+
+@pytest.mark.parametrize("cdb", ["48 02", "04"], ids=["SANITIZE", "FORMAT UNIT"])
+async def test_preempted_erase_stops_waiting_for_a_command_that_is_queued_behind_the_preempt(cdb):
+    store = SlowStore()
+    pr = Reservations(make_bench(reservation_store=store))
+    await pr.register(NEXUS_A, NEXUS_B)
+    await pr.bench.good(WRITE, b"k" * 512)
+    store.proceed.clear()
+    response = asyncio.create_task(pr.out(PREEMPT_AND_ABORT, NEXUS_B, KEY_A))
+    await asyncio.sleep(0)
+
+    queued = pr.bench.task(READ, nexus=NEXUS_B)
+    queued.attribute = TaskAttribute.ORDERED
+    victim = pr.bench.task(cdb, nexus=NEXUS_A)
+    victim.attribute = TaskAttribute.HEAD_OF_QUEUE
+    reading, erasing = start(pr, queued), start(pr, victim)
+    await wait_until(lambda: pr.bench.lu.operation is not None, what="the wait of the erase")
+
+    store.proceed.set()
+    async with asyncio.timeout(5):
+        assert await response is GOOD
+        await erasing
+        assert (await reading).data_in == b"k" * 512
+    assert victim.is_aborted and pr.bench.lu.operation is None
