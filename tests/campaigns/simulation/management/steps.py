@@ -6,8 +6,11 @@ import os
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
+from storage_model.options.address import split_address
+from storage_model.options.secret import Secret
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.process.locations import ISCSI_SOCKET
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
@@ -18,6 +21,8 @@ from tests.support.cdbs import read_cdb, write_cdb
 from tests.support.hand_written_sites import BLOCK
 
 Scenario = Callable[[World], Coroutine[Any, Any, None]]
+HostSettings = dict[str, Any]
+"""The output of ``host add --json``."""
 SIZE_BYTES = 1 << 20
 _STEP_BYTES = 4 * REGION_BYTES
 SETTLE_SECONDS = 20.0
@@ -31,14 +36,26 @@ async def query(world: World, command: str, site: str = "berlin") -> Any:
     return json.loads((await world.pairvol(f"{command} --json", site)).output)
 
 
-async def _transfer(world: World, name: str, site: str, data: bytes | None) -> bytes | None:
+async def _log_in(world: World, site: str, host: HostSettings | None) -> IscsiSession:
+    """Open another session of ``host`` at the portal of ``site``, or else one of the administrator."""
+    isid = b"\x80" + os.urandom(5)
+    if host is None:
+        path = str(world.machines[site].disk.root / ISCSI_SOCKET)
+        return await IscsiSession.connect(path, 0, None, ADMIN_INITIATOR_NAME, isid, _TIMEOUT_SECONDS)
+
+    (entry,) = (each for each in host["sites"] if each["site"] == site)
+    address = split_address(entry["portals"][0]["address"])
+    chap = ChapCredentials(host["chap"]["user"], Secret(host["chap"]["secret"].encode()))
+    return await IscsiSession.connect(*address, entry["target"], host["name"], isid, _TIMEOUT_SECONDS, chap=chap)
+
+
+async def _transfer(
+    world: World, name: str, site: str, data: bytes | None, host: HostSettings | None = None
+) -> bytes | None:
     """Write ``data`` to a volume, or read it. Return None if the array refuses that."""
 
     async def run() -> bytes | None:
-        path = str(world.machines[site].disk.root / ISCSI_SOCKET)
-        session = await IscsiSession.connect(
-            path, 0, None, ADMIN_INITIATOR_NAME, b"\x80" + os.urandom(5), _TIMEOUT_SECONDS
-        )
+        session = await _log_in(world, site, host)
         found = b""
         try:
             for start in range(0, SIZE_BYTES, _STEP_BYTES):
@@ -58,12 +75,12 @@ async def _transfer(world: World, name: str, site: str, data: bytes | None) -> b
     return await Process("host", world.network.machine("host"), world.loop).start(run())
 
 
-async def fill(world: World, name: str, data: bytes, site: str = "berlin") -> None:
-    assert await _transfer(world, name, site, data) is not None
+async def fill(world: World, name: str, data: bytes, site: str = "berlin", host: HostSettings | None = None) -> None:
+    assert await _transfer(world, name, site, data, host) is not None
 
 
-async def is_writable(world: World, name: str, site: str) -> bool:
-    return await _transfer(world, name, site, NEW_DATA) is not None
+async def is_writable(world: World, name: str, site: str, host: HostSettings | None = None) -> bool:
+    return await _transfer(world, name, site, NEW_DATA, host) is not None
 
 
 async def has_data(world: World, name: str, data: bytes | None, site: str = "berlin") -> bool:

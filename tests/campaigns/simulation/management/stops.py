@@ -20,7 +20,7 @@ from math import inf
 from storage_model.pair.states import Arbiter, PairRole, PairState
 from target.replication.replica.replica import Replica
 from tests.campaigns.simulation.management.linux_host import CHECK_SECONDS, LinuxHost
-from tests.campaigns.simulation.management.steps import GOOD_DATA, SIZE_BYTES, fill, is_writable, query
+from tests.campaigns.simulation.management.steps import GOOD_DATA, SIZE_BYTES, HostSettings, fill, is_writable, query
 from tests.campaigns.simulation.management.world import ADDRESSES, World
 
 CONTAINER_GRACE_SECONDS = 10.0
@@ -121,6 +121,8 @@ class _StopCell:
         self._is_exiting = False
         self._records: list[object] = []
         self._host: LinuxHost | None = None
+        self._winner: HostSettings | None = None
+        """The host that owns the quorum disk. The arrays fence all others from ``app``, even the administrator."""
         self._injection: asyncio.Task[None] | None = None
         self._excuse: Excuse | None = None
         self._pause_limit_seconds = FAILOVER_PAUSE_SECONDS
@@ -188,6 +190,7 @@ class _StopCell:
         if stop.host != "none":
             access = f"--group shop --near {sites[0]}" if has_quorum_disk else "--volume app"
             settings = await query(world, f"host add iqn.2026-11.org.example:host {access}")
+            self._winner = settings if has_quorum_disk else None
             mapped = ["app"] if stop.host == "multipath" else []
             self._host = LinuxHost(world, settings, sites, mapped, is_qemu=stop.is_host_qemu)
             self._host.pause_seconds = _WRITE_PAUSE_SECONDS
@@ -213,7 +216,7 @@ class _StopCell:
                 await asyncio.sleep(CHECK_SECONDS)
             await world.must("pair throttle app 256K")
             await self._stop_array("paris")
-            await fill(world, "app", GOOD_DATA)
+            await fill(world, "app", GOOD_DATA, host=self._winner)
             world.sites["paris"].start()
 
     def _lose_witness(self) -> None:
@@ -340,7 +343,7 @@ class _StopCell:
 
         # An excuse covers only an outage, with its consequences.
         excuse = None
-        if not await is_writable(self._world, "app", survivor):
+        if not await is_writable(self._world, "app", survivor, self._winner):
             problems.append(f"{survivor} does not serve app")
             excuse = self._excuse
         if stop.background == "resync" and is_undisturbed and not await is_writable(self._world, "bulk", survivor):
