@@ -231,7 +231,7 @@ async def test_check_of_a_server_with_one_client_passes_and_leaves_it_connected(
     await volume.write(0, X, fua=True)
     await volume.close()
 
-    volume = await server.volume()
+    volume = await wait_until(server.volume, what="the server to count the disconnection", retry_on=UserError)
     assert await volume.read(0, len(X)) == X
     await volume.close()
 
