@@ -20,7 +20,7 @@ NO = "No"
 RESERVED_VALUES = (REJECT, NOT_UNDERSTOOD, IRRELEVANT)
 
 MAX_KEY_LENGTH = 63  # §6.1
-MAX_PADDING_BYTES = 128
+MAX_PADDING_BYTES = 128  # pairvol's limit on NULs that end no pair; a PDU's padding has at most three
 MAX_PAIRS = 128  # pairvol's limit; the standard defines fewer than forty keys
 
 
