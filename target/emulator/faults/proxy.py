@@ -14,6 +14,8 @@ _BURST_SECONDS = 0.05
 _MAX_CONNECTIONS = 64
 
 Address = tuple[str, int]
+_DelayLine = asyncio.Queue[tuple[float, bytes]]
+"""Chunks in flight, each with the time at which it is due. An empty chunk ends the stream."""
 
 
 class CutMode(Enum):
@@ -33,8 +35,8 @@ class Direction(Enum):
 class LinkProxy:
     """A TCP proxy to ``target`` with fault injection. ``target`` may be set after :meth:`listen`.
 
-    Each chunk of data is delayed by ``delay`` seconds, which also delays the chunks behind it. A nonzero
-    ``bytes_per_second`` limits the rate of each direction.
+    Each direction is a delay line: data arrives ``delay`` seconds after it was sent, in order, and however much of it
+    is in flight. Only a nonzero ``bytes_per_second`` limits the rate of each direction.
     """
 
     def __init__(self, target: Address | None = None) -> None:
@@ -75,7 +77,8 @@ class LinkProxy:
     def hold(self, *directions: Direction) -> None:
         """Silently stall traffic in ``directions``. Stalling only one direction simulates a half-open connection.
 
-        New connections stall too, because they need both directions. Held data is delivered after :meth:`release`.
+        New connections stall too, because they need both directions. Held data is delivered after :meth:`release`, and
+        so is the end of a connection that its sender has closed.
         """
         self._accepting.clear()
         for direction in directions:
@@ -150,15 +153,37 @@ class LinkProxy:
             await asyncio.gather(*pumps, return_exceptions=True)
 
     async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: Direction) -> None:
+        """Relay one direction until either socket ends, and then until the data in flight has arrived."""
+        line = _DelayLine()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._deliver(line, writer, direction))
+            with contextlib.suppress(OSError):
+                await self._receive(reader, line, writer, direction)
+            line.put_nowait((0.0, b""))
+
+    async def _receive(
+        self, reader: asyncio.StreamReader, line: _DelayLine, writer: asyncio.StreamWriter, direction: Direction
+    ) -> None:
         clock = asyncio.get_running_loop().time
         busy_until = 0.0
         while data := await reader.read(_LIMITED_READ_BYTES if self.bytes_per_second else _READ_BYTES):
             if self.bytes_per_second:
                 busy_until = max(busy_until, clock() - _BURST_SECONDS) + len(data) / self.bytes_per_second
                 await asyncio.sleep(busy_until - clock())
-            if self.delay:
-                await asyncio.sleep(self.delay)
+            line.put_nowait((clock() + self.delay, data))
 
+            # A hold or a receiver that does not read stops the sender, as TCP's flow control would.
             await self._forwarding[direction].wait()
-            writer.write(data)
             await writer.drain()
+
+    async def _deliver(self, line: _DelayLine, writer: asyncio.StreamWriter, direction: Direction) -> None:
+        clock = asyncio.get_running_loop().time
+        while True:
+            due_at, data = await line.get()
+            if due_at > clock():
+                await asyncio.sleep(due_at - clock())
+            await self._forwarding[direction].wait()
+            if not data:
+                return
+            if not writer.is_closing():
+                writer.write(data)

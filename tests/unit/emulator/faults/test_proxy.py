@@ -105,6 +105,19 @@ async def test_held_data_arrives_after_release(proxy: LinkProxy, direction: Dire
     writer.close()
 
 
+async def test_close_does_not_cross_a_hold(proxy: LinkProxy) -> None:
+    reader, writer = await asyncio.open_connection(*proxy.address)
+    await round_trip(reader, writer, b"x")
+    proxy.hold(*Direction)
+    writer.write_eof()
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(A_WHILE):
+            await reader.read(1)
+    proxy.release()
+    assert await dropped(reader)
+    writer.close()
+
+
 async def test_delay_applies_in_both_directions(proxy: LinkProxy) -> None:
     proxy.delay = A_WHILE / 2  # each way
     reader, writer = await asyncio.open_connection(*proxy.address)
@@ -112,6 +125,41 @@ async def test_delay_applies_in_both_directions(proxy: LinkProxy) -> None:
     assert await round_trip(reader, writer, b"x") == b"x"
     assert asyncio.get_running_loop().time() - began >= A_WHILE
     writer.close()
+
+
+async def test_delay_does_not_limit_the_data_in_flight(proxy: LinkProxy) -> None:
+    proxy.delay = 3600
+    _, writer = await asyncio.open_connection(*proxy.address)
+    writer.write(bytes(32 << 20))  # more than the sockets can buffer
+    async with asyncio.timeout(4 * SOON):
+        await writer.drain()
+    writer.transport.abort()
+
+
+async def test_data_does_not_overtake_when_the_delay_ends(proxy: LinkProxy) -> None:
+    proxy.delay = A_WHILE
+    reader, writer = await asyncio.open_connection(*proxy.address)
+    writer.write(b"first")
+    await asyncio.sleep(A_WHILE / 2)
+    proxy.delay = 0
+    writer.write(b"second")
+    async with asyncio.timeout(SOON):
+        assert await reader.readexactly(11) == b"firstsecond"
+    writer.close()
+
+
+async def test_delayed_data_arrives_before_the_close(proxy: LinkProxy) -> None:
+    def send_and_close(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(b"goodbye")
+        writer.close()
+
+    async with await asyncio.start_server(send_and_close, "127.0.0.1", 0) as server:
+        proxy.target = server.sockets[0].getsockname()[:2]
+        proxy.delay = A_WHILE
+        reader, writer = await asyncio.open_connection(*proxy.address)
+        async with asyncio.timeout(SOON):
+            assert await reader.read() == b"goodbye"
+        writer.close()
 
 
 async def test_unreachable_server_drops_the_client() -> None:
