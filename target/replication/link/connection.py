@@ -24,7 +24,7 @@ from target.replication.link.interface import LinkDown
 from target.replication.link.probe import LinkProbe
 from target.replication.link.protocol import LinkEvent, LinkOpened, LinkProtocol
 from target.replication.link.scheduler import LinkScheduler
-from target.replication.link.send_window import SendWindow
+from target.replication.link.send_window import MIN_WINDOW_BYTES, SendWindow
 from target.replication.link.tls import LinkTls, TlsStream, detach_unless_tls
 from target.replication.link.traffic import LinkTraffic
 from target.runtime.lean_loop import noop
@@ -434,8 +434,8 @@ class LinkConnection(asyncio.BufferedProtocol):
         else:
             self._on_progress_ping(frame)
 
-    def _send_delay_probe(self) -> None:
-        self.window.on_probe_sent(time.monotonic())
+    def _send_delay_probe(self, *, is_leading: bool = False) -> None:
+        self.window.on_probe_sent(time.monotonic(), is_leading=is_leading)
         self.send(Frame(FrameType.DELAY_PROBE))
 
     def _count_payload(self, length_bytes: int) -> None:
@@ -477,14 +477,17 @@ class LinkConnection(asyncio.BufferedProtocol):
         """Send a request and assign its ID. ``on_reply`` is called with the ANSWER or with LinkDown."""
         frame.request = next(self._request_ids) % 0xFFFFFFFF + 1  # 0 marks frames that need no answer
         is_only_request = not self._in_flight
+        length_bytes = len(frame.payload)
+        if length_bytes >= MIN_WINDOW_BYTES and self.window.needs_leading_probe(length_bytes):
+            self._send_delay_probe(is_leading=True)
         self._link.send(frame)  # first, so that a request that fails to encode is not left in flight
         now = time.monotonic()
         timed_from = inf if frame.type in _UNTIMED_FRAMES else now
         self._in_flight[frame.request] = on_reply, timed_from, now
 
-        if frame.payload:
-            self._count_payload(len(frame.payload))
-        if at_once or is_only_request or len(frame.payload) > _LARGE_PAYLOAD_BYTES:
+        if length_bytes:
+            self._count_payload(length_bytes)
+        if at_once or is_only_request or length_bytes > _LARGE_PAYLOAD_BYTES:
             self._flush()  # let the peer work in parallel with the local I/O
         else:
             self._schedule_flush()
@@ -503,9 +506,12 @@ class LinkConnection(asyncio.BufferedProtocol):
 
     def send(self, frame: Frame, *, at_once: bool = False) -> None:
         """Queue an answer or notification. With ``at_once``, do not wait for the end of this event-loop iteration."""
+        length_bytes = len(frame.payload)
+        if length_bytes >= MIN_WINDOW_BYTES and self.window.needs_leading_probe(length_bytes):
+            self._send_delay_probe(is_leading=True)
         self._link.send(frame)
-        if frame.payload:
-            self._count_payload(len(frame.payload))
+        if length_bytes:
+            self._count_payload(length_bytes)
         if at_once and not self._is_flush_pending:
             self._flush()
         else:

@@ -6,6 +6,9 @@ that queue at about ``TARGET_DELAY_SECONDS``, without limiting the throughput of
 The sender inserts probes into the stream, and the peer answers each with its time of arrival. The *queueing delay* is a
 probe's one-way delay minus that of an empty link, so the offset between the two clocks cancels out, and a queue in the
 opposite direction has no influence.
+
+One probe cannot distinguish a queue from a longer route. The empty link is therefore measured again by a probe that
+*leads* a burst, and by draining a link that stays full.
 """
 
 from collections import deque
@@ -54,14 +57,26 @@ class SendWindow:
         self._next_baseline_at = 0.0
         self._is_draining = False
 
+    def needs_leading_probe(self, length_bytes: int) -> bool:
+        """Return True if a probe must precede a frame with this payload, which has at least ``MIN_WINDOW_BYTES``.
+
+        Such a frame will be followed by the only probe in flight. Less than an eighth of the window is ahead of it, so
+        the link counts as empty. A shorter frame would be too small a part of the queue for the two probes to show it.
+        """
+        return not self._probes and (self._sent + length_bytes - self._probed) * _PROBES_PER_WINDOW >= self.size_bytes
+
     def on_sent(self, length_bytes: int) -> bool:
         """Count the payload of a frame as sent. Return True if a probe must follow it."""
         self._sent += length_bytes
         self.free_bytes -= length_bytes
         return (self._sent - self._probed) * _PROBES_PER_WINDOW >= self.size_bytes and len(self._probes) < _MAX_PROBES
 
-    def on_probe_sent(self, now: float) -> None:
+    def on_probe_sent(self, now: float, *, is_leading: bool = False) -> None:
         """Record a probe. The first one must be sent before any data, because it measures the empty link."""
+        if is_leading:  # the probe after the frame remains due
+            self._probes.append(_Probe(self._sent, now, self._confirmed, self._confirmed_at, is_baseline=True))
+            return
+
         is_baseline = not self._sent or (self._is_draining and not self._probes and self._sent == self._probed)
         self._probes.append(_Probe(self._sent, now, self._confirmed, self._confirmed_at, is_baseline))
         self._probed = self._sent

@@ -10,7 +10,7 @@ import pytest
 
 from target.replication.link.long_writes import LongWriteWindow
 from target.replication.link.scheduler import LinkScheduler, Traffic
-from target.replication.link.send_window import TARGET_DELAY_SECONDS, SendWindow
+from target.replication.link.send_window import MIN_WINDOW_BYTES, TARGET_DELAY_SECONDS, SendWindow
 from tests.campaigns.simulation.event_loop import VirtualLoop
 
 KIB = 1 << 10
@@ -53,7 +53,7 @@ class Direction:
         self.longest_queue_seconds = max(self.longest_queue_seconds, self._busy_until - now)
         self._loop.call_at(self._busy_until + self.latency, on_arrival)
 
-    def _probe(self) -> None:
+    def _probe(self, *, is_leading: bool = False) -> None:
         def on_answer(arrived_at: float) -> None:
             if self.window.on_probe_answered(arrived_at, self._loop.time()):
                 self._probe()
@@ -62,7 +62,7 @@ class Direction:
         def on_arrival() -> None:
             self.back.carry(0, partial(on_answer, self._loop.time() + PEER_CLOCK_OFFSET))
 
-        self.window.on_probe_sent(self._loop.time())
+        self.window.on_probe_sent(self._loop.time(), is_leading=is_leading)
         self.carry(0, on_arrival)
 
     async def write(self, pair: str, traffic: Traffic, length_bytes: int) -> None:
@@ -72,6 +72,8 @@ class Direction:
             while length_bytes:
                 piece = await transfer.admit(length_bytes, is_divisible=True)
                 acknowledged = asyncio.Event()
+                if piece >= MIN_WINDOW_BYTES and self.window.needs_leading_probe(piece):
+                    self._probe(is_leading=True)
                 self.carry(piece, partial(self.back.carry, 0, acknowledged.set))
                 self.scheduler.on_sent(piece)
                 if self.window.on_sent(piece):
@@ -148,6 +150,35 @@ def test_link_with_high_latency_is_filled_even_if_the_latency_rose_after_connect
         await out.measure(6)
         shares = await out.measure(10)
         assert sum(shares.values()) > 0.85
+
+    run(test())
+
+
+@pytest.mark.parametrize("latency", [0.03, 0.1, 1.0])
+@pytest.mark.parametrize("lengths_kib", [(1024, 1024), (64, 64, 64, 1024), (4, 200, 1024, 512)])
+def test_writes_right_after_a_rise_in_latency_take_one_round_trip(latency: float, lengths_kib: tuple[int, ...]) -> None:
+    async def test() -> None:
+        clock = asyncio.get_running_loop().time
+        out, back = make_link(1e9, 0.0001)
+        await out.measure(0.1)
+        out.latency = back.latency = latency
+        for length_kib in lengths_kib:
+            began = clock()
+            await out.write("data0", Traffic.LOCAL_HOSTS, length_kib * KIB)
+            assert round((clock() - began) / (2 * latency)) == 1
+
+    run(test())
+
+
+@pytest.mark.parametrize("length_bytes", [4 * KIB, 64 * KIB, MIB])
+def test_bursts_on_a_slow_link_do_not_hide_its_queue(length_bytes: int) -> None:
+    async def test() -> None:
+        out, _ = make_link(0.5e6, 0.005)
+        for _ in range(5):
+            await out.measure(1)
+            writes = (out.write("data0", Traffic.LOCAL_HOSTS, length_bytes) for _ in range(2 * MIB // length_bytes))
+            await asyncio.gather(*writes)
+        assert out.longest_queue_seconds < 4 * TARGET_DELAY_SECONDS
 
     run(test())
 
