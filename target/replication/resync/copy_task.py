@@ -10,7 +10,8 @@ Both disks must be flushed, or a power loss could remove data from the P-VOL tha
 While the hosts of either array are busy, each chunk and each comparison first waits for the array's ``Pacer``.
 
 Long holes that both replicas have are skipped first, without any write. Other holes, and regions that read as zeros,
-are sent without their data and deallocated at the target.
+are sent without their data and deallocated at the target. The data and the holes of a chunk are sent concurrently, so
+a fragmented volume takes no more round trips than a dense one.
 
 After a crash, most out-of-sync regions are equal, so they are compared by checksum (``comparison``) in two stages: a
 digest for each region, and then for each block of the regions that differ. Only the differing blocks are copied. Each
@@ -51,6 +52,8 @@ from target.replication.replica import local_disk
 from target.replication.replica.replica import Replica
 from target.replication.replica.throttle import CopyWindow
 from target.replication.replica.unreadable import SKIP_BYTES, SourceUnreadable, complete_regions
+from target.replication.resync.chunks import Chunk
+from target.runtime.background_tasks import gather_all
 from target.runtime.pacer import RESYNC_WEIGHT, PacedJob
 from target.snapshots.snapshot_volume import has_snapshots
 
@@ -59,10 +62,12 @@ log = logging.getLogger("pairvol.pair")
 T = TypeVar("T")
 
 CHUNK_REGIONS = 16
-"""The maximum number of adjacent regions in a chunk (1 MiB). A host write waits for at most one such chunk."""
+"""The maximum number of regions with data in a chunk (1 MiB). A host write waits for at most one such chunk."""
 MAX_SCAN_REGIONS = 256
 """The maximum number of adjacent regions that are checked for holes together (16 MiB). A hole takes one frame."""
 _RUNS_PER_TURN = 256
+_HOLES_IN_FLIGHT = 16
+"""The number of long holes that are looked up at the peer concurrently."""
 FLUSH_REGIONS = 1024
 """The number of copied regions (64 MiB) that triggers a flush of the target, once the previous flush has ended."""
 MAX_UNFLUSHED_REGIONS = 4096
@@ -95,6 +100,7 @@ class CopyTask:
         self._replica = replica
         self._primary = primary
         self._next_region = 0
+        self._filled_holes: list[range] = []  # a host has written to them since their scan, so they need another
         self._pacing = PacedJob(
             replica.copy.pacer,
             weight=RESYNC_WEIGHT,
@@ -180,8 +186,9 @@ class CopyTask:
             end = position + length
             while end - position > MAX_SCAN_REGIONS * REGION_BYTES and replica.state is PairState.COPY:
                 holes, position = await find_holes(replica.volume, position, end)
-                for low, high in holes:
-                    await self._skip_hole(low, high)
+                long_holes = [(low, high) for low, high in holes if high - low > MAX_SCAN_REGIONS * REGION_BYTES]
+                for first in range(0, len(long_holes), _HOLES_IN_FLIGHT):
+                    await gather_all(self._skip_hole(*hole) for hole in long_holes[first : first + _HOLES_IN_FLIGHT])
 
     async def _skip_hole(self, start: int, end: int) -> None:
         """Count those regions of a local hole as copied that are holes at the peer too."""
@@ -235,9 +242,7 @@ class CopyTask:
             if not run:
                 return
 
-            pieces = [(run, False)] if replica.is_fetching else await self._split_at_holes(run)
-            for piece, hole in pieces:
-                await self._copy_range(piece, hole=hole)
+            await self._copy_range(Chunk(run, run) if replica.is_fetching else await self._find_data(run))
 
     async def _compare_loop(self) -> None:
         """Run one worker of the comparison by checksum, until no span is left or the comparison is stopped."""
@@ -423,6 +428,8 @@ class CopyTask:
             self._flush_due.set()
 
     def _take_dirty_range(self) -> range:
+        if self._filled_holes:
+            return self._filled_holes.pop()
         run = self._replica.dirty.next_out_of_sync_run(self._next_region, MAX_SCAN_REGIONS)
         self._next_region = max(self._next_region, run.stop)
         return run
@@ -439,10 +446,10 @@ class CopyTask:
             step = max(1, min(step, regions_at_rate))
         return run[:step]
 
-    async def _split_at_holes(self, run: range) -> list[tuple[range, bool]]:
-        """Split the region range ``run`` into allocated and unallocated pieces, so that holes are sent without data.
+    async def _find_data(self, run: range) -> Chunk:
+        """Return the region range ``run`` with its allocated regions, so that holes are sent without data.
 
-        Return (regions, is_hole) for each piece. A host may write to a hole before it is sent, so check it again then.
+        A host may write to a hole before it is sent, so check it again then.
         """
         replica = self._replica
         try:
@@ -450,57 +457,48 @@ class CopyTask:
             extents = await replica.volume.block_status(start, length)
         except VolumeError as error:
             await replica.group.suspend(replica, f"the copy failed: {error}")
-            return []
+            return Chunk(range(0), ())
 
         known = sum(extent.length_bytes for extent in extents)  # treat the unreported remainder as data
         mapped = set(replica.dirty.bitmap.regions(start + known, length - known))
         for extent in extents:
             if extent.is_mapped:
                 mapped.update(replica.dirty.bitmap.regions(extent.offset_bytes, extent.length_bytes))
+        return Chunk(run, [region for region in run if region in mapped])
 
-        pieces = []
-        begin = run.start
-        for region in range(run.start + 1, run.stop + 1):
-            is_data = begin in mapped
-            if region == run.stop or (region in mapped) != is_data:
-                pieces.append((range(begin, region), not is_data))
-                begin = region
-        return pieces
-
-    async def _copy_range(self, run: range, *, hole: bool) -> None:
-        """Copy the regions ``run`` in chunks, as the window, the rate limit and the pacer allow."""
+    async def _copy_range(self, rest: Chunk) -> None:
+        """Copy ``rest`` in smaller chunks, as the window, the rate limit and the pacer allow."""
         replica = self._replica
-        while run:
+        while rest.regions:
             await self._window.acquire()
             try:
-                chunk = run if hole else self._next_chunk(run)
-                run = run[len(chunk) :]
+                chunk, rest = rest.split(len(self._next_chunk(rest.regions)))
 
-                if not hole:  # wait outside the gate, so that pair changes are not blocked
-                    await replica.copy.wait_for_throttle(len(chunk) * REGION_BYTES)
+                if chunk.data:  # wait outside the gate, so that pair changes are not blocked
+                    await replica.copy.wait_for_throttle(len(chunk.data) * REGION_BYTES)
                     if replica.state is PairState.COPY:  # otherwise the flush loop may have ended
                         await self._below_flush_limit.wait()
 
-                with await self._pacing.begin_step(len(chunk) * REGION_BYTES):
-                    if not await self._copy_when_admitted(chunk, hole=hole):
+                with await self._pacing.begin_step(len(chunk.regions) * REGION_BYTES):
+                    if not await self._copy_when_admitted(chunk):
                         return
             finally:
                 self._window.release()
 
-    async def _copy_when_admitted(self, chunk: range, *, hole: bool) -> bool:
-        """Copy a chunk in the pieces that the link scheduler admits. Return False if the pair has left COPY."""
+    async def _copy_when_admitted(self, chunk: Chunk) -> bool:
+        """Copy a chunk in the parts that the link scheduler admits. Return False if the pair has left COPY."""
         replica = self._replica
-        if hole or replica.is_fetching:  # no data is sent in this direction
-            return await self._copy_chunk(chunk, hole=hole)
+        if not chunk.data or replica.is_fetching:  # no data is sent in this direction
+            return await self._copy_chunk(chunk)
         with replica.link.scheduler.transfer(replica.identity.name, Traffic.COPY) as transfer:
-            while chunk:
-                regions = await transfer.admit(len(chunk) * REGION_BYTES, is_divisible=True) // REGION_BYTES
-                if not await self._copy_chunk(chunk[:regions], hole=False):
+            while chunk.regions:
+                admitted_bytes = await transfer.admit(len(chunk.data) * REGION_BYTES, is_divisible=True)
+                part, chunk = chunk.split(admitted_bytes // REGION_BYTES)
+                if not await self._copy_chunk(part):
                     return False
-                chunk = chunk[regions:]
         return True
 
-    async def _copy_chunk(self, chunk: range, *, hole: bool) -> bool:
+    async def _copy_chunk(self, chunk: Chunk) -> bool:
         """Copy one chunk, and suspend the pair on an error. Return False if the pair had already left COPY."""
         replica = self._replica
         await replica.host_gate.enter()
@@ -509,13 +507,13 @@ class CopyTask:
                 return False
 
             # The window sizes later chunks by the time that this one takes.
-            data_regions = 0 if hole else len(chunk)
             started_at = replica.copy.throttle.clock()
-            in_flight = self._window.on_sent(data_regions)
+            in_flight = self._window.on_sent(len(chunk.data))
             try:
-                await self._transfer(chunk, hole=hole)
+                transfers = [self._transfer(piece, hole=hole) for piece, hole in chunk.list_pieces()]
+                await (transfers[0] if len(transfers) == 1 else gather_all(transfers))
             finally:
-                self._window.on_acked(data_regions, in_flight, replica.copy.throttle.clock() - started_at)
+                self._window.on_acked(len(chunk.data), in_flight, replica.copy.throttle.clock() - started_at)
 
             if replica.copy.throttle.clock() >= self._checkpoint_at:
                 self._flush_due.set()
@@ -526,42 +524,40 @@ class CopyTask:
             replica.host_gate.leave()
         return True
 
-    async def _transfer(self, chunk: range, *, hole: bool) -> None:
-        """Copy the regions ``chunk`` to the target, and count them as in sync unless a block is unreadable.
+    async def _transfer(self, piece: range, *, hole: bool) -> None:
+        """Copy one piece of a chunk to the target, and count its regions as in sync unless a block is unreadable.
 
         ``hole`` is True if an earlier scan found them unallocated. The caller is inside the host gate.
         """
         replica = self._replica
-        start, length = self._byte_range(chunk)
+        start, length = self._byte_range(piece)
         if replica.is_fetching:  # the P-VOL is the target
             unreadable = await self._primary.fetch(start, length)
             if unreadable:
                 self._has_skipped = True
             self.progress.speed.add(length, replica.copy.throttle.clock())
-            self._count_unflushed(len(chunk))
+            self._count_unflushed(len(piece))
             return
 
         # Hold the lock until the regions count as copied, so that no host write falls in between (I8).
         skipped: list[int] = []
         held = await replica.range_lock.acquire(start, length)
         try:
-            if hole and await is_hole(replica.volume, start, length):  # a host may have written there since the scan
+            if not hole:
+                skipped = await replica.copy.unreadable.copy_readable(start, length, self._send)
+                self._count_unflushed(len(piece))
+            elif await is_hole(replica.volume, start, length):
                 await request_done(replica, replica.make_frame(FrameType.WRITE, start, length, WriteFlag.ZEROS))
                 replica.copy.unreadable.forget(start, start + length)
-                self.progress.hole_regions += len(chunk)
-            else:
-                # Chunks of holes can be longer than chunks of data, so split a former hole that now has data.
-                left = chunk
-                while left:
-                    part = self._next_chunk(left) if hole else left
-                    skipped += await replica.copy.unreadable.copy_readable(*self._byte_range(part), self._send)
-                    left = left[len(part) :]
-                self._count_unflushed(len(chunk))
+                self.progress.hole_regions += len(piece)
+            else:  # the new data has passed neither the rate limit nor the link's scheduler
+                self._filled_holes.append(piece)
+                return
 
-            copied = [chunk]
+            copied = [piece]
             if skipped:
                 self._has_skipped = True
-                copied = [range(region, region + 1) for region in complete_regions(chunk, skipped)]
+                copied = [range(region, region + 1) for region in complete_regions(piece, skipped)]
             for done in copied:
                 replica.dirty.on_copied(done)
                 self.progress.copied_regions += len(done)

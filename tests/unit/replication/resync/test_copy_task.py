@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -73,12 +74,45 @@ async def test_adjacent_regions_share_a_frame_and_holes_have_no_payload(
     await pair.a.do(PairVerb.CREATE)
     await pair.until(PairState.PAIR)
     sent = [frame for frame in pair.wire.delivered if frame.type is FrameType.WRITE]
+    sent.sort(key=lambda frame: frame.offset_bytes)
     runs = {(f.offset_bytes // REGION_BYTES, f.length_bytes // REGION_BYTES): f for f in sent}
     assert list(runs) == [(0, 2), (2, 3), (5, 4), (9, 1), (10, 2)]
     assert [run for run, frame in runs.items() if frame.flags & WriteFlag.ZEROS] == [(0, 2), (5, 4), (10, 2)]
     assert [run for run, frame in runs.items() if len(frame.payload)] == [(2, 3), (9, 1)]
     assert pair.a.replica.copy.progress is not None and pair.a.replica.copy.progress.hole_regions == 8
     assert await equal(pair)
+
+
+async def make_fragmented(pair: Pair, pieces: int, stride: int) -> range:
+    """Give the P-VOL one region of data in every ``stride``, and return these regions."""
+    for site in (pair.a, pair.b):
+        await site.grow(pieces * stride * REGION_BYTES)
+    regions = range(0, pieces * stride, stride)
+    await write_regions(pair.a, *regions)
+    return regions
+
+
+@pytest.mark.parametrize(("stride", "max_round_trips"), [(1, 20), (4, 25), (50, 25), (1000, 65)])
+async def test_fragmented_volume_is_copied_in_few_round_trips(pair: Pair, stride: int, max_round_trips: int) -> None:
+    regions = await make_fragmented(pair, 160, stride)
+    await write_regions(pair.b, stride - 1)
+    creating = asyncio.ensure_future(pair.a.do(PairVerb.CREATE))
+
+    for _ in range(max_round_trips):
+        with pair.wire.delay_frames_from(pair.b.name):
+            await pair.quiet()
+    assert creating.done() and pair.a.replica.state is PairState.PAIR
+    assert data_sent(pair) == len(regions) * REGION_BYTES
+    assert all(pair.b.stored(region * PER_REGION) == f"region {region}" for region in regions)
+    assert stride == 1 or pair.b.stored((stride - 1) * PER_REGION) == ""
+
+
+async def test_rate_limit_does_not_count_the_holes_of_a_chunk(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    regions = await make_fragmented(pair, 40, 4)
+    monkeypatch.setattr(pair.a.replica.copy, "wait_for_throttle", wait := AsyncMock())
+    await pair.a.do(PairVerb.CREATE)
+    await pair.until(PairState.PAIR)
+    assert sum(call.args[0] for call in wait.await_args_list) == len(regions) * REGION_BYTES
 
 
 async def test_initial_copy_replaces_s_vol_data_with_p_vol_holes(pair: Pair) -> None:
@@ -175,6 +209,20 @@ async def test_hole_written_during_copy_is_not_sent_as_a_hole(pair: Pair) -> Non
     turn.set()
     await pair.until(PairState.PAIR)
     assert pair.b.stored(5 * PER_REGION) == "region 5" and await equal(pair)
+
+
+async def test_data_in_a_former_hole_counts_towards_the_rate_limit(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    counts = []
+
+    async def wait_for_throttle(count: int) -> None:
+        counts.append(count)
+        await pair.a.disk.volume.write(5 * REGION_BYTES, b"x" * 2 * REGION_BYTES)
+
+    monkeypatch.setattr(pair.a.replica.copy, "wait_for_throttle", wait_for_throttle)
+    await write_regions(pair.a, 0)
+    await pair.a.do(PairVerb.CREATE)
+    await pair.until(PairState.PAIR)
+    assert sum(counts) == data_sent(pair) == 3 * REGION_BYTES and await equal(pair)
 
 
 @pytest.mark.parametrize("victim", ["a", "b"])
