@@ -43,6 +43,21 @@ NOUNS = {
 }
 """The help text of the first word of each two-word command."""
 
+_SINGLE_WORDS = {
+    "demo": "show a quorum disk race and the loss of a site on this machine",
+    "init": "set up the first site or a vault, and print its token",
+    "join": "set up the second site, or a replacement for a lost site",
+    "serve": "run an array: serve volumes over iSCSI, and replicate them to the other site",
+    "shim": "run the proxy on a host that arbitrates RESERVE of a quorum disk",
+    "status": "show the sites, the witness, the volumes and their health",
+    "health": "report the problems of both sites, and the commands that repair them",
+    "events": "show the event history of both sites: state changes, faults and commands",
+    "run": "run a command against a temporary array with fault injection",
+    "fault": "inject or list faults (the array must run with --allow-faults)",
+    "capture": "print the device profile of a disk, to emulate it",
+}
+"""The help text in the row of each one-word command. Importing the rows would make ``--help`` four times slower."""
+
 CCI_NAMES = tuple("paircreate pairsplit pairresync pairdisplay pairvolchk paircurchk pairevtwait horctakeover".split())
 """The commands of ``pairvol cci``, each of which also works as the name of a symbolic link to ``pairvol``."""
 
@@ -59,4 +74,4 @@ def load_commands(*words: str) -> list[Command]:
 
 def summarize_word(word: str) -> str:
     """Return the help text of the first word of a command."""
-    return NOUNS.get(word) or load_commands(word)[0].help
+    return NOUNS.get(word) or _SINGLE_WORDS[word]

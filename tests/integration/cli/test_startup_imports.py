@@ -53,6 +53,13 @@ def test_scratch_array_imports_neither_replication_nor_management_commands() -> 
     assert "target.iscsi.portal" in modules and modules.intersection(NOT_FOR_SCRATCH_ARRAYS) == set()
 
 
+@pytest.mark.parametrize("option", ["--help", "--version"])
+def test_overview_imports_no_command(option: str) -> None:
+    program = "import atexit, sys, target.__main__ as cli; atexit.register(lambda: print(*sys.modules)); cli.main()"
+    modules = list_modules(program, option)
+    assert "target.cli.table" in modules and modules.isdisjoint({"target.cli.commands", "asyncio"})
+
+
 def test_status_does_not_look_up_the_version() -> None:
     """In a checkout, that runs git."""
     program = "import sys; from target.cli.arguments import parse_arguments; parse_arguments(['status'])"

@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 
 from target.cli.main import main
-from target.cli.table import NOUNS, WORDS, load_commands
+from target.cli.table import NOUNS, WORDS, load_commands, summarize_word
 
 
 @pytest.mark.parametrize(
@@ -75,6 +75,11 @@ def test_help_groups_all_commands_by_task(read_help: Callable[[str], str]) -> No
     text = read_help("")
     assert re.search(r"\n\nmonitor:\n  status +show the sites", text)
     assert tuple(re.findall(r"^  ([a-z]+)  ", text, re.MULTILINE)) == WORDS
+
+
+def test_overview_has_the_help_text_of_each_one_word_command() -> None:
+    rows = {each.name: each.help for each in load_commands() if " " not in each.name}
+    assert {word: summarize_word(word) for word in WORDS if word not in NOUNS} == rows
 
 
 def test_every_help_fits_80_columns_and_breaks_no_option(read_help: Callable[[str], str]) -> None:
