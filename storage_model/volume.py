@@ -15,6 +15,8 @@ A disk must copy this much to a snapshot within a pair's timeouts.
 """
 ZERO_CHUNK_BYTES = 1 << 20
 """The most zeros that are written as data in one operation."""
+MAX_STATUS_EXTENTS = 4096
+"""The default limit of a query of allocation. The caller continues a truncated result from its end."""
 Pieces: TypeAlias = Sequence[tuple[int, int]]
 """Pieces of a split unmap, in ascending order: the first byte and the end (exclusive) of each."""
 

@@ -13,7 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from storage_model.volume import ZERO_CHUNK_BYTES, Buffer, Extent, FileRange, Pieces, Writes
+from storage_model.volume import MAX_STATUS_EXTENTS, ZERO_CHUNK_BYTES, Buffer, Extent, FileRange, Pieces, Writes
 
 
 class Volume(ABC):
@@ -108,8 +108,13 @@ class Volume(ABC):
 
     # Allocation
 
-    async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
-        """Return adjacent extents from ``offset_bytes`` on: at least one, but possibly not the whole range."""
+    async def block_status(
+        self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
+    ) -> Sequence[Extent]:
+        """Return adjacent extents from ``offset_bytes`` on: at least one, but possibly not the whole range.
+
+        The caller needs only the first ``limit`` extents, so a store whose search costs time for each one stops there.
+        """
         return [Extent(offset_bytes, length_bytes, is_mapped=True)]
 
     async def read_allocated(

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from storage_model.errors import UserError
 from storage_model.shell import format_command
 from storage_model.snapshot import SnapshotExport, SnapshotRecord
-from storage_model.volume import Buffer, Extent, MediumFailure
+from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent, MediumFailure
 from target.configuration.volumes import VolumeConfig
 from target.runtime.background_tasks import gather_all
 from target.scsi.device_server import DeviceServer
@@ -73,12 +73,14 @@ class ExportedVolume(Volume):
         self._check_exported()
         return data
 
-    async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+    async def block_status(
+        self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
+    ) -> Sequence[Extent]:
         self._check_exported()
         if self._overlay is None:
             extents = await self._snapshots.block_status(self._number, offset_bytes, length_bytes)
         else:
-            extents = await self._overlay.block_status(offset_bytes, length_bytes)
+            extents = await self._overlay.block_status(offset_bytes, length_bytes, limit=1)
         self._check_exported()
         first = extents[0]
         length = extents[0].length_bytes // self.block_length * self.block_length

@@ -8,7 +8,7 @@ from math import inf
 from typing import Any
 
 from storage_model.errors import UserError
-from storage_model.volume import Buffer, Extent, InTransition, SpaceExhausted, VolumeError
+from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent, InTransition, SpaceExhausted, VolumeError
 from target.ceph.rbd_image import RbdImage
 from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS, DoneCallback, NetworkVolume, build_extents
 
@@ -76,7 +76,9 @@ class RbdVolume(NetworkVolume):
         """
         await self._request(partial(self._submit, "aio_write_zeroes", offset_bytes, length_bytes))
 
-    async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+    async def block_status(
+        self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
+    ) -> Sequence[Extent]:
         mapped, end = await self._request_in_thread(lambda: self.image.read_mapped_ranges(offset_bytes, length_bytes))
         return build_extents(offset_bytes, end, mapped, self.block_length)
 

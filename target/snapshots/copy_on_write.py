@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from storage_model.pair.dirty_bitmap import PAGE_REGIONS, REGION_BYTES, DirtyBitmap
-from storage_model.volume import Buffer, Extent
+from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent
 from target.snapshots.side_file import SECTOR_BYTES, SideFileDamaged, count_regions
 from target.volume import Volume, VolumeFilter
 
@@ -140,11 +140,13 @@ class CopyOnWrite(VolumeFilter):
                 parts.append(await self._read_base(offset, length))
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
-    async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+    async def block_status(
+        self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
+    ) -> Sequence[Extent]:
         is_present, _, length = next(self._list_runs(offset_bytes, length_bytes))
         if not is_present:
             return await self._get_base_status(offset_bytes, length)
-        extents = await self._store.block_status(self._data_at + offset_bytes, length)
+        extents = await self._store.block_status(self._data_at + offset_bytes, length, limit)
         return [Extent(each.offset_bytes - self._data_at, each.length_bytes, each.is_mapped) for each in extents]
 
     async def _change(self, offset_bytes: int, length_bytes: int, apply: Callable[[], Awaitable[None]]) -> None:

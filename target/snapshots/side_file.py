@@ -286,7 +286,7 @@ class SideFile:
         length = len(regions) * REGION_BYTES
         try:
             await self.file.unmap(start, length)
-            return not (await self.file.block_status(start, length))[0].is_mapped
+            return not (await self.file.block_status(start, length, limit=1))[0].is_mapped
         except VolumeError:
             return False
 

@@ -192,11 +192,10 @@ async def _list_steps(
     """
     for start, length in changes:
         end = start + length
-        step_bytes = _STEP_BYTES  # queries grow with a hole, because a store lists all extents of a fragmented range
         while start < end:
             hole_bytes = 0
             if start >= size_bytes and not base.has_lost_writes:
-                first, *_ = await base.block_status(start, min(end - start, 16 * step_bytes, _MAX_STATUS_BYTES))
+                first, *_ = await base.block_status(start, min(end - start, _MAX_STATUS_BYTES), limit=1)
                 hole_bytes = 0 if first.is_mapped else first.length_bytes
 
             step_bytes = hole_bytes or min(_STEP_BYTES, end - start)

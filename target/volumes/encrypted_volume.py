@@ -17,7 +17,7 @@ from storage_model.options.secret import SecretSource
 from storage_model.process.atomic_files import write_atomically
 from storage_model.process.locations import fix_for_path
 from storage_model.process.secret_files import read_secret_file
-from storage_model.volume import Buffer, Extent, MediumFailure, Pieces
+from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent, MediumFailure, Pieces
 from target.volume import Volume, VolumeFilter
 from target.volumes.companion_files import KEY_SUFFIX
 
@@ -163,8 +163,10 @@ class EncryptedVolume(VolumeFilter):
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         await self.backing.unmap(offset_bytes, length_bytes)
 
-    async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
-        return await self.backing.block_status(offset_bytes, length_bytes)
+    async def block_status(
+        self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
+    ) -> Sequence[Extent]:
+        return await self.backing.block_status(offset_bytes, length_bytes, limit)
 
     async def skip_holes(self, pieces: Pieces) -> Pieces:
         return await self.backing.skip_holes(pieces)

@@ -18,7 +18,7 @@ from functools import cache
 from threading import Lock
 from typing import Final
 
-from storage_model.volume import Buffer, Extent
+from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent
 
 RWF_DSYNC: Final = 0x02  # linux/fs.h; the same on every architecture
 RWF_NOWAIT: Final = 0x08
@@ -36,9 +36,6 @@ _CACHESTAT = 451
 """The system call number of cachestat(2) on every architecture, available since Linux 6.5."""
 _CachestatRange = ctypes.c_uint64 * 2  # off, len
 _Cachestat = ctypes.c_uint64 * 5  # in pages: nr_cache, nr_dirty, nr_writeback, and two unused counters
-
-MAX_EXTENTS = 4096
-"""The maximum number of extents per query. The caller continues a truncated result from its end."""
 
 
 def read_cached(descriptor: int, buffers: Sequence[bytearray | memoryview], offset_bytes: int) -> int:
@@ -302,12 +299,12 @@ class FileExtents:
             self._invalidations += 1
             self._cached_data_range = range(0)
 
-    def query(self, offset_bytes: int, length_bytes: int) -> list[Extent]:
-        """Return contiguous, ascending, block-aligned extents of the range, at most MAX_EXTENTS of them."""
+    def query(self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS) -> list[Extent]:
+        """Return contiguous, ascending, block-aligned extents of the range, at most ``limit`` of them."""
         extents: list[Extent] = []
         position = offset_bytes
         end = offset_bytes + length_bytes
-        while position < end and len(extents) < MAX_EXTENTS:
+        while position < end and len(extents) < limit:
             # Data is rounded outwards, so a partly allocated block counts as mapped.
             first_byte = min(self._next_data(position), end)
             data_start = first_byte - first_byte % self._block_length

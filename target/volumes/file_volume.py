@@ -28,7 +28,15 @@ from time import monotonic
 from typing import Final
 
 from storage_model.errors import UserError
-from storage_model.volume import UNMAP_PIECE_BYTES, Buffer, Extent, MediumFailure, VolumeError, Writes
+from storage_model.volume import (
+    MAX_STATUS_EXTENTS,
+    UNMAP_PIECE_BYTES,
+    Buffer,
+    Extent,
+    MediumFailure,
+    VolumeError,
+    Writes,
+)
 from target.runtime.worker_threads import WorkerThreads
 from target.volume import Volume
 from target.volumes.allocation import find_written
@@ -420,8 +428,10 @@ class FileVolume(Volume):
 
         return await self._threads.run(scan, writes=False)
 
-    async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
-        return await self._threads.run(lambda: self.file.extents.query(offset_bytes, length_bytes), writes=False)
+    async def block_status(
+        self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
+    ) -> Sequence[Extent]:
+        return await self._threads.run(lambda: self.file.extents.query(offset_bytes, length_bytes, limit), writes=False)
 
     async def list_written(self, start: int, end: int) -> list[tuple[int, int]]:
         """Return the start and end of the first parts of a byte range whose reads need the disk."""

@@ -1,8 +1,8 @@
 """A sparse in-memory volume, which allocates memory only for written chunks. [C]"""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
-from storage_model.volume import Buffer, Extent
+from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent
 from target.volume import Volume
 
 CHUNK_BYTES = 64 << 10
@@ -102,28 +102,42 @@ class MemoryVolume(Volume):
             else:
                 del self._chunks[index]
 
-    async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+    async def block_status(
+        self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
+    ) -> Sequence[Extent]:
         end = offset_bytes + length_bytes
         runs: list[tuple[int, int]] = []  # mapped, ascending
-        for index in self._find_chunks(offset_bytes, length_bytes):
-            base = index * CHUNK_BYTES
-            for start, stop in self._mapped_ranges(self._chunks[index].mapped):
-                low = max(base + start, offset_bytes)
-                high = min(base + stop, end)
-                if low >= high:
-                    continue
-                if runs and runs[-1][1] == low:
-                    runs[-1] = (runs[-1][0], high)
-                else:
-                    runs.append((low, high))
-        return _build_extents(offset_bytes, end, runs)
+        for low, high in self._find_mapped(offset_bytes, end):
+            if runs and runs[-1][1] == low:
+                runs[-1] = (runs[-1][0], high)
+                continue
 
-    def _find_chunks(self, offset_bytes: int, length_bytes: int) -> list[int]:
-        """Return the ascending indexes of the allocated chunks that a byte range touches."""
+            has_leading_hole = (runs[0][0] if runs else low) > offset_bytes
+            if has_leading_hole + 2 * len(runs) >= limit:  # each run so far has a hole after it
+                end = low
+                break
+            runs.append((low, high))
+        return _build_extents(offset_bytes, end, runs)[:limit]
+
+    def _find_mapped(self, start: int, end: int) -> Iterator[tuple[int, int]]:
+        """Yield the start and end of the mapped parts of a byte range, chunk by chunk."""
+        for index in self._find_chunks(start, end - start):
+            base = index * CHUNK_BYTES
+            for low, high in self._mapped_ranges(self._chunks[index].mapped):
+                if base + low < end and base + high > start:
+                    yield max(base + low, start), min(base + high, end)
+
+    def _find_chunks(self, offset_bytes: int, length_bytes: int) -> Iterator[int]:
+        """Yield the ascending indexes of the allocated chunks that a byte range touches.
+
+        The nearest are looked up one by one, because the caller may need only those. All chunks are searched once that
+        has become cheaper.
+        """
         touched = range(offset_bytes // CHUNK_BYTES, -(-(offset_bytes + length_bytes) // CHUNK_BYTES))
-        if len(touched) <= len(self._chunks):
-            return [index for index in touched if index in self._chunks]
-        return sorted(index for index in self._chunks if index in touched)
+        near = touched[: len(self._chunks)]
+        yield from filter(self._chunks.__contains__, near)
+        if far := touched[len(near) :]:
+            yield from sorted(filter(far.__contains__, self._chunks))
 
     def _mapped_ranges(self, mapped: int) -> list[tuple[int, int]]:
         """Convert a chunk's bitmap to (start, end) byte ranges within the chunk."""

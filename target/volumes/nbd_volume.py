@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from storage_model.errors import UserError
-from storage_model.volume import Buffer, Extent, InTransition, MediumFailure, VolumeError
+from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent, InTransition, MediumFailure, VolumeError
 from target.volume import Volume
 from target.volumes.network_volume import (
     REQUEST_TIMEOUT_SECONDS,
@@ -89,7 +89,7 @@ class NbdConnection:
         if not handle.aio_is_ready():
             raise ServerLost(f"{self.uri}: the NBD handshake timed out; some servers accept only one client at a time")
 
-    def submit(self, command: str, *arguments: object, done: DoneCallback) -> None:
+    def submit(self, command: str, *arguments: object, done: DoneCallback, flags: int = 0) -> None:
         """Send one of libnbd's ``aio_`` commands. Raises VolumeError."""
 
         def ended(error: Any) -> int:
@@ -99,7 +99,7 @@ class NbdConnection:
         if not self.is_connected:
             raise error_from_errno(self.uri, errno.ENOTCONN)
         try:
-            getattr(self.handle, command)(*arguments, ended)
+            getattr(self.handle, command)(*arguments, ended, flags)
         except self.nbd.Error as error:
             raise error_from_errno(self.uri, error.errnum or errno.EIO) from None
         finally:
@@ -258,7 +258,9 @@ class NbdVolume(NetworkVolume):
             if self._flushed_count < wanted or self._needs_first_flush:
                 await self._request(self._submit_flush, deadline)
 
-    async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+    async def block_status(
+        self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
+    ) -> Sequence[Extent]:
         """Return the extents of a range from one NBD request, as far as the reply covers it."""
         end = offset_bytes + length_bytes
         entries: list[int] = []  # libnbd's flat list: length, flags, length, flags, ...
@@ -266,22 +268,23 @@ class NbdVolume(NetworkVolume):
         def on_extents(context: str, offset: int, reply: list[int], error: object) -> None:
             entries[:] = reply
 
+        nbd = self._connection.nbd
         if self._has_block_status:
             arguments = min(length_bytes, _MAX_STATUS_BYTES), offset_bytes, on_extents
-            await self._request(partial(self._submit, "aio_block_status", arguments))
+            request_flags = nbd.CMD_FLAG_REQ_ONE if limit == 1 else 0  # NBD has no other limit
+            await self._request(partial(self._submit, "aio_block_status", arguments, flags=request_flags))
 
         mapped = []
         at = offset_bytes
-        nbd = self._connection.nbd
         for length, flags in zip(entries[::2], entries[1::2], strict=True):
             if not flags & nbd.STATE_ZERO:  # a hole without the zero flag has data in a backing file
                 mapped.append((at, length))
             at += length
 
-        # Stop at the last whole block that the reply covers. If it covers none, report the whole range, and count the
-        # part that the server has not described as mapped.
-        if at - offset_bytes >= self.block_length:
-            end = min(end, at - at % self.block_length)
+        # Stop at the last whole block that the reply covers, or else after the first. Without a reply, report the whole
+        # range. The part that the server has not described counts as mapped.
+        if entries:
+            end = min(end, max(at - at % self.block_length, offset_bytes + self.block_length))
         unreported = at, max(0, end - at)
         return build_extents(offset_bytes, end, [*mapped, unreported], self.block_length)
 
@@ -304,8 +307,8 @@ class NbdVolume(NetworkVolume):
             for at in range(0, length_bytes, self._max_request_bytes)
         ]
 
-    def _submit(self, command: str, arguments: tuple[object, ...], done: DoneCallback) -> None:
-        self._connection.submit(command, *arguments, done=done)
+    def _submit(self, command: str, arguments: tuple[object, ...], done: DoneCallback, flags: int = 0) -> None:
+        self._connection.submit(command, *arguments, done=done, flags=flags)
 
     async def _write_and_retain(self, change: _Write) -> None:
         # This runs in the reply callback, because a disconnect may follow at once.

@@ -14,6 +14,7 @@ import pytest
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import SnapshotExport
+from storage_model.volume import MAX_STATUS_EXTENTS
 from target.array.snapshot_exports import ExportedVolume
 from target.emulator.faults.write_cache import WriteCache
 from target.snapshots.array_snapshots import ArraySnapshots
@@ -131,18 +132,23 @@ async def read_allocated(volume, offset, length):
     return data
 
 
-async def block_status(volume, offset, length):
+async def block_status(volume, offset, length, limit=MAX_STATUS_EXTENTS):
     """Read only the mapped extents, as a copy does."""
     data = b""
     while len(data) < length:
-        for extent in await volume.block_status(offset + len(data), length - len(data)):
+        for extent in await volume.block_status(offset + len(data), length - len(data), limit):
             assert extent.offset_bytes == offset + len(data)
             count = extent.length_bytes
             data += await volume.read(extent.offset_bytes, count) if extent.is_mapped else bytes(count)
     return data
 
 
-READS = read, read_now, readv_now, file_range_now, submit_reads, read_allocated, block_status
+async def single_block_status(volume, offset, length):
+    """Request one extent at a time, as QEMU does."""
+    return await block_status(volume, offset, length, limit=1)
+
+
+READS = read, read_now, readv_now, file_range_now, submit_reads, read_allocated, block_status, single_block_status
 
 
 # The layers. Each yields its volume on top of the given one, and then checks that no write has bypassed it.

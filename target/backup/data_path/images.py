@@ -76,18 +76,20 @@ class _LocalImage(ABC):
         runs: list[tuple[int, int]] = []
         first = regions.start
         stop = min(regions.stop, count_regions(self.size_bytes))
-        step = _MIN_DATA_REGIONS  # it grows with the extents, because a store would list all short ones in a long range
         while first < stop:
-            extent, *_ = await self._block_status(*self._locate(range(first, min(first + step, stop))))
-            end = first + extent.length_bytes // REGION_BYTES
-            if extent.is_mapped or end == first:
-                end = min(max(end, first + _MIN_DATA_REGIONS), stop)
-                extends_last_run = runs and runs[-1][1] == first
-                run_start = runs.pop()[0] if extends_last_run else first
-                runs.append((run_start, end))
+            extents = await self._block_status(*self._locate(range(first, stop)))
+            for extent in extents[:-1] or extents:  # a store may have guessed the last of several
+                end_bytes = extent.offset_bytes + extent.length_bytes
+                if end_bytes <= first * REGION_BYTES:
+                    continue
 
-            step = 16 * (end - first)
-            first = end
+                end = end_bytes // REGION_BYTES
+                if extent.is_mapped or end == first:
+                    end = min(max(count_regions(end_bytes), first + _MIN_DATA_REGIONS), stop)
+                    extends_last_run = runs and runs[-1][1] == first
+                    run_start = runs.pop()[0] if extends_last_run else first
+                    runs.append((run_start, end))
+                first = end
         return runs
 
     async def hash(self, regions: list[int]) -> dict[int, bytes]:
@@ -136,7 +138,7 @@ class VolumeImage(_LocalImage):
         return await read_ranges(self.volume, ranges)
 
     async def _block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
-        return await self.volume.block_status(offset_bytes, length_bytes)
+        return await self.volume.block_status(offset_bytes, length_bytes, limit=1)
 
     async def write(self, regions: list[int], data: bytes | None) -> None:
         ranges = map(self._locate, list_runs(regions))

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from storage_model.volume import Buffer, Extent
+from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent
 from target.emulator.faults.fault import draw
 from target.volume import Volume, VolumeFilter
 
@@ -63,8 +63,10 @@ class WriteCache(VolumeFilter):
             await self.backing.unmap(offset_bytes, length_bytes)
             self._record(offset_bytes, length_bytes, None)
 
-    async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
-        return await self.backing.block_status(offset_bytes, length_bytes)
+    async def block_status(
+        self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
+    ) -> Sequence[Extent]:
+        return await self.backing.block_status(offset_bytes, length_bytes, limit)
 
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         async with self._lock:

@@ -4,13 +4,23 @@ While the pair is in SMPL, commands go directly to the local volume.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from operator import itemgetter
 from typing import TypeAlias, TypeVar
 
 from storage_model.errors import CheckCondition
 from storage_model.pair.states import PairRole, PairState
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
-from storage_model.volume import Buffer, Extent, FileRange, InTransition, MediumFailure, Pieces, Writes
+from storage_model.volume import (
+    MAX_STATUS_EXTENTS,
+    Buffer,
+    Extent,
+    FileRange,
+    InTransition,
+    MediumFailure,
+    Pieces,
+    Writes,
+)
 from target.replication.data_path.confirmed_reads import ConfirmedReads
 from target.replication.data_path.host_access import check_not_withheld, check_read, check_write
 from target.replication.data_path.p_vol import PrimaryVolume
@@ -288,7 +298,9 @@ class PairedVolume(VolumeFilter):
         finally:
             replica.host_gate.leave()
 
-    async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+    async def block_status(
+        self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
+    ) -> Sequence[Extent]:
         """Return the allocated and unallocated extents of the local volume. The peer's allocation may differ.
 
         A hole stands for zeros, so at an S-VOL the extents end before the first mismatch.
@@ -298,7 +310,7 @@ class PairedVolume(VolumeFilter):
         gaps = [start - offset_bytes for start, _ in replica.current.withheld if start > offset_bytes]
         length_bytes = min([length_bytes, *gaps])
 
-        source = replica.watched_disk.block_status
+        source = partial(replica.watched_disk.block_status, limit=limit)
         return await self._read_current(source, source, offset_bytes, length_bytes)
 
     async def _read_current(

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from storage_model.pair.timeouts import DISK_FLUSH_TIMEOUT_TICKS, DISK_IO_TIMEOUT_TICKS
 from storage_model.site_names import SiteNames
-from storage_model.volume import Buffer, Extent, InTransition, Writes
+from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent, InTransition, Writes
 from target.runtime import eager
 from target.runtime.background_tasks import BackgroundTasks, gather_all
 from target.runtime.eager import EagerFuture
@@ -297,9 +297,11 @@ class DiskWatchdog:
         """Write zeros to a byte range, with a timeout."""
         return self._run_with_timeout(self._volume.write_zeros(offset_bytes, length_bytes))
 
-    def block_status(self, offset_bytes: int, length_bytes: int) -> Awaitable[Sequence[Extent]]:
+    def block_status(
+        self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
+    ) -> Awaitable[Sequence[Extent]]:
         """Return the allocation of a byte range, with a timeout."""
-        return self._run_with_timeout(self._volume.block_status(offset_bytes, length_bytes))
+        return self._run_with_timeout(self._volume.block_status(offset_bytes, length_bytes, limit))
 
     def _run_with_timeout(self, operation: Coroutine[Any, Any, T]) -> Awaitable[T]:
         if not self._is_enabled:

@@ -295,7 +295,7 @@ async def get_lba_status(context: CommandContext) -> TaskOutcome:
     if not lu.is_thin:
         return context.data_in(pages.lba_status([(lba, blocks, pages.LBA_STATUS_MAPPED)]), allocation_length)
 
-    extents = await lu.volume.block_status(lba * lu.block_length, blocks * lu.block_length)
+    extents = await lu.volume.block_status(lba * lu.block_length, blocks * lu.block_length, wanted)
     descriptors: list[tuple[int, int, int]] = []
     for extent in extents[:wanted]:
         status = pages.LBA_STATUS_MAPPED if extent.is_mapped else pages.LBA_STATUS_DEALLOCATED

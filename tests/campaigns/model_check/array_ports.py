@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from storage_model.protocol.hello_frames import VERSIONS
 from storage_model.protocol.link_frames import Frame, FrameType
-from storage_model.volume import Buffer, Extent, MediumFailure, Writes
+from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent, MediumFailure, Writes
 from target.replication.control.auto_resync import ResyncBackoff
 from target.replication.link.interface import LinkDown
 from target.replication.link.scheduler import LinkScheduler, Traffic, Transfer
@@ -171,7 +171,9 @@ class NumberVolume(Volume):
             raise MediumFailure("the disk has not kept what was written")
         self.clear_lost_writes()
 
-    async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+    async def block_status(
+        self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
+    ) -> Sequence[Extent]:
         return [Extent(offset_bytes, length_bytes, bool(self.content))]
 
     async def close(self) -> None:

@@ -13,7 +13,15 @@ from random import Random
 from typing import Any, cast
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
-from storage_model.volume import Extent, MediumFailure, NotStarted, SpaceExhausted, VolumeError, Writes
+from storage_model.volume import (
+    MAX_STATUS_EXTENTS,
+    Extent,
+    MediumFailure,
+    NotStarted,
+    SpaceExhausted,
+    VolumeError,
+    Writes,
+)
 from target.volume import Volume
 from target.volumes.shared_flushes import FlushableVolume, SharedFlushes
 from target.volumes.unflushed_writes import UnflushedWrites
@@ -405,7 +413,9 @@ class SimulatedVolume(Volume):
             self.unflushed.require_flush()
             raise SpaceExhausted("simulated") if self._disk.random.random() < 0.3 else MediumFailure("simulated")
 
-    async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+    async def block_status(
+        self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
+    ) -> Sequence[Extent]:
         if self._disk.frees_zeros:
             self._find_mapped()
         extents = []

@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping, Sequence
 from random import Random
 from typing import Any
 
-from storage_model.volume import Extent, MediumFailure, SpaceExhausted
+from storage_model.volume import MAX_STATUS_EXTENTS, Extent, MediumFailure, SpaceExhausted
 from target.snapshots.side_file import SECTOR_BYTES
 from target.volume import Volume
 from tests.campaigns.simulation.disks import BLOCK, Disk
@@ -143,7 +143,9 @@ class SimulatedSideFile(Volume):
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         await self.write(offset_bytes, bytes(length_bytes))
 
-    async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+    async def block_status(
+        self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
+    ) -> Sequence[Extent]:
         return [
             Extent(
                 offset_bytes,

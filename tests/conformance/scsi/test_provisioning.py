@@ -1,5 +1,7 @@
 """UNMAP, WRITE SAME, GET LBA STATUS (SBC-3 5.28, 5.40, 5.4)."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 
 from storage_model.standards.scsi_cdb import OperationCode as Code
@@ -79,6 +81,12 @@ async def test_write_same_with_ndob_writes_zeros_or_unmaps(bench):
 
 async def test_lba_status_beyond_the_capacity_is_rejected(bench):
     assert (await bench.refused(b"\x9e\x12" + (2048).to_bytes(8, "big") + b"\0\0\x04\0\0\0")).asc_ascq == 0x2100
+
+
+async def test_lba_status_queries_only_the_extents_that_fit_the_allocation_length(bench):
+    bench.volume.block_status = query = AsyncMock(wraps=bench.volume.block_status)
+    await status(bench, 0, 8 + 3 * 16)
+    query.assert_awaited_once_with(0, 2048 * 512, 3)
 
 
 async def test_adjacent_ranges_are_unmapped_in_one_call(bench):

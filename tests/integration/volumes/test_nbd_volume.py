@@ -12,7 +12,7 @@ from storage_model.errors import UserError
 from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import StatusFlag
-from storage_model.volume import InTransition, MediumFailure, SpaceExhausted
+from storage_model.volume import Extent, InTransition, MediumFailure, SpaceExhausted
 from target.replication.data_path.holes import find_holes
 from target.testing.harness.processes import ChildProcess
 from target.testing.harness.waiting import wait_until
@@ -108,6 +108,7 @@ async def test_holes_of_a_large_export_are_found_and_not_overwritten(server: Ser
     volume = await server.volume()
     await volume.write(5 << 30, X, fua=True)
     assert await find_holes(volume, 0, 8 << 30) == (((0, 5 << 30), ((5 << 30) + len(X), 8 << 30)), 8 << 30)
+    assert await volume.block_status(5 << 30, 1 << 30, limit=1) == [Extent(5 << 30, len(X), is_mapped=True)]
     await volume.unmap(0, 64 << 20)
     await volume.close()
     assert server.file.stat().st_blocks * 512 < 1 << 20

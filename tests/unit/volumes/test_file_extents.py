@@ -1,6 +1,7 @@
 """Cached lookups of a file's data and holes, and their invalidation by hole punching."""
 
 import os
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
@@ -8,6 +9,7 @@ import pytest
 from storage_model.volume import Extent
 from target.volumes.file_system import FileExtents
 from target.volumes.file_volume import FileVolume
+from tests.support.volume_stacks import USED_BYTES, encryption, export, no_snapshot, p_vol, snapshot, write_cache
 
 PIECE = 64 << 10
 SIZE = 8 * PIECE
@@ -36,6 +38,21 @@ async def test_file_without_holes_is_searched_once(tmp_path: Path, seeks: list[i
         assert await volume.block_status(offset, PIECE) == [Extent(offset, PIECE, is_mapped=True)]
     assert seeks == [os.SEEK_DATA, os.SEEK_HOLE]
     await volume.close()
+
+
+@pytest.mark.parametrize("layers", [(), (snapshot, encryption), (no_snapshot, write_cache), (export,), (p_vol,)])
+async def test_query_for_one_extent_does_not_search_for_the_others(tmp_path: Path, seeks: list[int], layers) -> None:
+    """QEMU sends one such query for each extent, so a copy of a fragmented volume would take quadratic time."""
+    volume = store = FileVolume.open(tmp_path / "volume.img", USED_BYTES, create=True)
+    for offset in range(0, USED_BYTES, 8192):
+        await store.write(offset, bytes([1]) * 4096)
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(store.close)
+        for layer in layers:
+            volume = await stack.enter_async_context(layer(volume))
+        seeks.clear()
+        await volume.block_status(0, USED_BYTES, limit=1)
+        assert len(seeks) <= 2
 
 
 async def test_unmap_invalidates_the_cached_extent(tmp_path: Path) -> None:

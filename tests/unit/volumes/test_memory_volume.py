@@ -1,6 +1,7 @@
 """MemoryVolume, tested against a bytearray as the model."""
 
 import itertools
+from unittest.mock import patch
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -29,6 +30,17 @@ async def test_random_writes_and_unmaps_match_the_model(steps):
     extents = await volume.block_status(0, BLOCKS * 512)
     assert [extent.is_mapped for extent in extents for _ in range(extent.length_bytes // 512)] == mapped
     assert all(a.is_mapped != b.is_mapped for a, b in itertools.pairwise(extents))
+    for limit in (1, 2, 3):
+        assert await volume.block_status(0, BLOCKS * 512, limit) == extents[:limit]
+
+
+async def test_status_with_a_limit_examines_only_the_first_chunks():
+    volume = MemoryVolume(1 << 40)
+    for number in range(100):
+        await volume.write(2 * number * CHUNK_BYTES, b"x" * 512)
+    with patch.object(volume, "_mapped_ranges", wraps=volume._mapped_ranges) as examine:
+        await volume.block_status(0, 1 << 40, limit=1)
+    assert examine.call_count == 2
 
 
 async def test_a_read_is_a_snapshot():

@@ -96,8 +96,8 @@ async def test_empty_range_is_not_copied_if_a_store_examines_only_the_start_of_e
     def limit_queries(volume: Volume) -> None:
         query = volume.block_status
 
-        async def block_status(offset_bytes: int, length_bytes: int) -> Sequence[Extent]:  # like an RBD image
-            examined = min(length_bytes, 8 * REGION_BYTES)
+        async def block_status(offset_bytes: int, length_bytes: int, limit: int = 0) -> Sequence[Extent]:
+            examined = min(length_bytes, 8 * REGION_BYTES)  # like an RBD image
             rest = [Extent(offset_bytes + examined, length_bytes - examined, is_mapped=True)]
             return [*await query(offset_bytes, examined), *(each for each in rest if each.length_bytes)]
 

@@ -8,7 +8,7 @@ import pytest
 from initiator_shim.named_commands import build_command
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.standards.scsi_task import ScsiStatus
-from storage_model.volume import Buffer, Extent
+from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent
 from target.replication.replica import record_changes
 from target.replication.replica.disk_health import DiskWatchdog
 from target.scsi.unit.task import TaskOutcome
@@ -45,9 +45,11 @@ class SlowDisk(FakeDisk):
         await self._seek(offset_bytes)
         return await super().read(offset_bytes, length_bytes)
 
-    async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+    async def block_status(
+        self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
+    ) -> Sequence[Extent]:
         await self._seek(offset_bytes)
-        return await super().block_status(offset_bytes, length_bytes)
+        return await super().block_status(offset_bytes, length_bytes, limit)
 
     def _read_now(self, offset_bytes: int, length_bytes: int) -> None:
         return None

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from storage_model.volume import Extent
+from storage_model.volume import MAX_STATUS_EXTENTS, Extent
 from target.replication.resync.data_scan import MAX_SCAN_BYTES, Content, has_data, scan_content
 from target.volumes.file_volume import FileVolume
 from tests.support.fake_disk import FakeDisk
@@ -17,7 +17,9 @@ BETWEEN_SAMPLES = (8 << 20) + (128 << 10)
 class Device(FakeDisk):
     """A volume that reports no holes."""
 
-    async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+    async def block_status(
+        self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
+    ) -> Sequence[Extent]:
         return [Extent(offset_bytes, length_bytes, is_mapped=True)]
 
 

@@ -355,7 +355,7 @@ async def test_search_for_holes_continues_in_a_fragmented_volume(large: Pair, mo
     await corrupt_s_vol(large, *regions)
     block_status = large.b.replica.volume.block_status
 
-    async def first_extent(offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+    async def first_extent(offset_bytes: int, length_bytes: int, limit: int = 1) -> Sequence[Extent]:
         return (await block_status(offset_bytes, length_bytes))[:1]
 
     monkeypatch.setattr(large.b.replica.volume, "block_status", first_extent)
