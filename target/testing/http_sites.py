@@ -57,9 +57,9 @@ class SiteResources:
         return routes + self._list_site_routes(pair.a) + self._list_site_routes(pair.b)
 
     def _list_site_routes(self, site: Site) -> list[web.RouteDef]:
-        """Return the routes below ``/sites/NAME``: kill, restart, and those of a single array that apply to a site."""
+        """Return the routes below ``/sites/NAME``: the site's own, and those of a single array that apply to it."""
         prefix = f"/sites/{site.name}"
-        own = {"/kill": site.kill, "/restart": site.restart}
+        own = {"/kill": site.kill, "/restart": site.restart, "/isolate": site.isolate, "/reconnect": site.reconnect}
         routes = [web.post(prefix + path, partial(self._change, method)) for path, method in own.items()]
 
         for route in ArrayResources(site.testbed).list_routes():

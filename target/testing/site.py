@@ -24,6 +24,7 @@ from target.emulator.control.testbed import Testbed
 from target.iscsi.trace_output import Trace
 from target.replication.control.control import PairControl
 from target.testing.array import IscsiArray, expand_host_name
+from target.testing.network import Uplink
 
 log = logging.getLogger("pairvol.faults")
 
@@ -41,14 +42,15 @@ class _Login(NamedTuple):
 
 
 class Site(IscsiArray):
-    """The array at site ``name``, ``"a"`` or ``"b"``. It can be killed and restarted.
+    """The array at site ``name``, ``"a"`` or ``"b"``. It can be killed, restarted and isolated.
 
     ``urls`` and :meth:`device` address the array directly. In an :class:`ArrayPair`, ``shim_urls`` address the same
     LUNs through a shim. These admit any initiator without an account, whereas :meth:`host` logs in as a real host does.
     """
 
-    def __init__(self, name: str, source: ConfigSource, trace: Trace) -> None:
+    def __init__(self, name: str, source: ConfigSource, trace: Trace, uplink: Uplink) -> None:
         self.name = name
+        self._uplink = uplink
         self._shim_trace = TraceLevel.ANSWERS if trace.logs_commands else TraceLevel.OFF
         self.is_running = False
         self.shim_urls: tuple[str, ...] = ()
@@ -94,6 +96,24 @@ class Site(IscsiArray):
         self.kill()
         self.thread.run(self._start())
         self.thread.run(self._testbed.lose_volatile_reservations())
+
+    def isolate(self) -> None:
+        """Silently cut the site off from its peer and the witness. It keeps running, and hosts still reach it.
+
+        Returns at once, and the arrays have to time out. The isolation outlasts a restart of the array.
+        Raises UserError if the site uses another witness than that of its fixture.
+        """
+        self._uplink.check_is_routed(self.array.config)
+        self._uplink.set_isolated(True)
+
+    def reconnect(self) -> None:
+        """End :meth:`isolate`. Does not wait for the arrays to connect, and does not end a cut of the link."""
+        self._uplink.set_isolated(False)
+
+    @property
+    def is_isolated(self) -> bool:
+        """True from :meth:`isolate` until :meth:`reconnect`."""
+        return self._uplink.is_isolated
 
     def power_cut(self, seed: int | None = None) -> NoReturn:
         """Raise UserError, because the loss of unflushed writes cannot be simulated for a replicated volume."""

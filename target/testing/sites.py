@@ -33,7 +33,7 @@ from target.iscsi import trace_output
 from target.management.setup.commands import SiteOptions, init, join
 from target.replication.replica import quorum_state
 from target.testing.array import explain_unknown_argument
-from target.testing.network import Link, Witness, reserve_port
+from target.testing.network import Link, Uplink, Witness, reserve_port
 from target.testing.site import REMOTE_SOURCE, Site
 
 _T = TypeVar("_T")
@@ -151,7 +151,7 @@ class TwoSites(ABC):
         self.wait_until(lambda: self._holds_at_both(_is_mirrored), timeout, what="the pairs to be in sync")
 
     def wait_for_failover(self, timeout: float = WAIT_SECONDS) -> Site:
-        """Wait until one site serves hosts alone, and return that site.
+        """Wait until one site serves hosts alone, and return that site. An isolated loser then serves no I/O.
 
         Call this before the lost site or link returns, because the resync ends that state. Raises TimeoutError after
         ``timeout`` seconds, and AssertionError for a split brain.
@@ -171,7 +171,7 @@ class TwoSites(ABC):
     def _list_standalone(self) -> list[Site]:
         """Return the sites that serve hosts alone, or none while a site still mirrors or has not decided."""
         statuses = {site: site.status() for site in (self.a, self.b) if site.is_running}
-        serving = {site: status for site, status in statuses.items() if status.host_service is not HostService.NONE}
+        serving = {site: status for site, status in statuses.items() if not _is_out_of_service(site, status)}
         is_decided = all(map(_is_standalone, serving.values()))
         return list(serving) if is_decided else []
 
@@ -208,15 +208,13 @@ class TwoSites(ABC):
         return SiteOptions(site, portal.host, portal.port, link.port), link
 
     def _start_site(self, site: str, state_dir: Path) -> Site:
-        source = ConfigSource(state_dir=str(state_dir), override=partial(self._override, site))
-        return self._exit_stack.enter_context(closing(Site(site, source, self._trace)))
+        uplink = Uplink(site, self.link, self._witness)
+        source = ConfigSource(state_dir=str(state_dir), override=partial(self._override, site, uplink))
+        return self._exit_stack.enter_context(closing(Site(site, source, self._trace, uplink)))
 
-    def _override(self, site: str, config: ArrayConfig) -> ArrayConfig:
-        """Apply all differences from a real site: faults, access without an account, and the proxy in the link."""
-        link = config.remote_copy
-        if link is not None and link.peer == self.link.target:
-            link = replace(link, peer=self.link.address)
-        config = replace(config, allow_faults=True, access=(*config.access, *self._access), remote_copy=link)
+    def _override(self, site: str, uplink: Uplink, config: ArrayConfig) -> ArrayConfig:
+        """Apply all differences from a real site: faults, access without an account, and the proxies of ``uplink``."""
+        config = replace(uplink.route(config), allow_faults=True, access=(*config.access, *self._access))
 
         web_address = self._web_addresses.get(site)
         config = override_addresses(config, http=None if web_address is None else str(web_address), broker=self._broker)
@@ -230,7 +228,7 @@ class TwoSites(ABC):
         return override_addresses(config, portal=f"{self._portals[site]},{tag}")
 
     def _start_witness(self) -> Witness | None:
-        return self._exit_stack.enter_context(closing(Witness(self._directory / "witness")))
+        return self._exit_stack.enter_context(closing(Witness(self._directory / "witness", SITE_NAMES)))
 
     def _require_witness(self) -> Witness:
         if self._witness is None:
@@ -266,7 +264,11 @@ class TwoSites(ABC):
         return self.a.list_statuses() + self.b.list_statuses()
 
     def _holds_at_both(self, condition: Callable[[PairStatus], bool]) -> bool:
-        return self.a.is_running and self.b.is_running and all(map(condition, self._list_statuses()))
+        """Return False during a silent fault too, although the arrays' statuses do not show it until they time out."""
+        is_reachable = not self.link.is_cut and all(
+            site.is_running and not site.is_isolated for site in (self.a, self.b)
+        )
+        return is_reachable and all(map(condition, self._list_statuses()))
 
     def _wait_for_link_loss(self) -> None:
         self.wait_until(lambda: all(map(_has_lost_link, self._list_statuses())), what="the link to go down")
@@ -274,6 +276,7 @@ class TwoSites(ABC):
     def describe(self) -> str:
         """Return the state of both sites, the link and the witness in one line."""
         facts = [f"site {site.name}: {_describe_site(site)}" for site in (self.a, self.b)]
+        facts += [f"site {site.name} is isolated" for site in (self.a, self.b) if site.is_isolated]
         if self.link.is_cut:
             facts.append("the link is cut")
         if self._witness is None:
@@ -433,6 +436,11 @@ def _is_suspended(status: PairStatus) -> bool:
 
 def _is_standalone(status: PairStatus) -> bool:
     return status.host_service is HostService.READ_WRITE and _is_suspended(status)
+
+
+def _is_out_of_service(site: Site, status: PairStatus) -> bool:
+    """Return True if the site has lost the tiebreak, or holds its commands for one that it cannot enter."""
+    return status.host_service is HostService.NONE or (site.is_isolated and status.host_service is HostService.HELD)
 
 
 def _is_protected(status: PairStatus) -> bool:
