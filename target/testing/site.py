@@ -71,6 +71,12 @@ class Site(IscsiArray):
         await self.array.crash()
         await self._stop()
 
+    async def _leave(self) -> None:
+        log.info("array: stopping, as on SIGTERM")
+        self._running.stops_gracefully = True
+        await self.array.prepare_stop(lambda progress: None)
+        await self._stop()
+
     def __repr__(self) -> str:
         return f"<site {self.name}>"
 
@@ -86,6 +92,11 @@ class Site(IscsiArray):
         """
         if self.is_running:
             self.thread.run(self._crash())
+
+    def stop(self) -> None:
+        """Hand over to the peer and stop, as for ``systemctl stop``. Does nothing if the array is not running."""
+        if self.is_running:
+            self.thread.run(self._leave())
 
     def restart(self) -> None:
         """Kill the array if it is running, and start it from its files with the same URLs. Does not await the peer.

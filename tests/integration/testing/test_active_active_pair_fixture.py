@@ -123,6 +123,18 @@ def test_killed_site_neither_hands_over_nor_records_a_clean_shutdown(pair: Activ
     assert any("after an unclean shutdown" in event.text for event in pair.a.array.history.local.events)
 
 
+def test_stopped_site_hands_over_without_the_witness(pair: ActiveActivePair) -> None:
+    pair.witness.stop()
+    pair.a.stop()
+    pair.a.stop()
+    assert pair.wait_for_failover() is pair.b
+    disk_at(pair.b).write10(0, 1, block(0))
+
+    pair.a.restart()
+    pair.wait_until_mirrored()
+    assert disk_at(pair.a).read10(0, 1).datain == block(0)
+
+
 def test_killed_site_closes_sessions_without_a_pdu_and_refuses_connections(pair: ActiveActivePair) -> None:
     address = parse_unit_url(pair.a.url, "").address
     with socket.create_connection(address, timeout=30) as host:
