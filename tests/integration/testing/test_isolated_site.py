@@ -1,9 +1,13 @@
 """``Site.isolate()``: a site that runs, but reaches neither its peer nor the witness."""
 
+from contextlib import closing
+
 import pytest
+from aiohttp import test_utils, web
 
 from pairvol.testing import ScsiStatus, UserError
 from storage_model.protocol.pair_status import HostService, StatusFlag
+from target.testing.http_sites import SiteResources
 
 OLD, NEW = b"o" * 512, b"n" * 512
 
@@ -48,6 +52,16 @@ def test_short_isolation_ends_no_connection(active_active_pair):
 
     assert write.result().is_good
     assert (pair.a.status().epoch, pair.a.peer.rpc) == (epoch, connection)
+
+
+async def test_http_requests_isolate_reconnect_and_stop_a_site(active_active_pair):
+    with closing(SiteResources(active_active_pair)) as resources:
+        application = web.Application()
+        application.add_routes(resources.list_routes())
+        async with test_utils.TestClient(test_utils.TestServer(application)) as client:
+            for action, state in ("isolate", (True, True)), ("reconnect", (False, True)), ("stop", (False, False)):
+                assert (await client.post(f"/sites/b/{action}")).status == 204
+                assert (active_active_pair.b.is_isolated, active_active_pair.b.is_running) == state
 
 
 @pytest.mark.slow
