@@ -34,6 +34,7 @@ curl curl the HTTP control interface, and the API
 jq jq the guide to automation
 ansible-playbook ansible-core the shipped playbook
 git git the commit in the version of a build
+gpg gnupg signed repositories, for the download of the guest
 mkfs.ext4 e2fsprogs stalled and failing disks
 mkfs.xfs xfsprogs full volumes on XFS
 /sbin/fdisk fdisk the partition tables of imported images

@@ -1,0 +1,177 @@
+"""The download and installation of a guest, into the user's cache. [IO]
+
+dpkg installs the packages inside the guest's own kernel, where it is root, so that their scripts create users and
+settings as on any Debian machine. The cache has these entries:
+
+    kernel-KEY/                   User-Mode Linux and slirp4netns, with their libraries
+    SUITE-KEY/                    the base system: its image, and dpkg's status file
+    SUITE-KEY/layer-KEY/          further packages, on top of the parent directory's
+
+The kernel comes from Debian testing. Those up to 6.12 (Debian 13) panic on processors with AMX.
+"""
+
+import os
+import platform
+import re
+import secrets
+import shutil
+import sys
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from storage_model.quoting import quote
+from target.testing.linux.cache import GuestUnavailable, Progress, build_once, cache_directory, name_entry
+from target.testing.linux.debian import MIRROR_VARIABLE, extract, open_suite
+from target.testing.linux.guest import DISK, LIBRARIES, LOADER, Guest, load_program
+from target.testing.linux.tools import ToolFailed, count_lines, run_tool
+
+SUITE_VARIABLE = "PAIRVOL_DEBIAN_SUITE"
+CLUSTER_PACKAGES = (
+    *("corosync", "pacemaker", "pacemaker-cli-utils", "crmsh", "resource-agents", "psmisc"),
+    *("fence-agents-mpath", "fence-agents-scsi"),
+)
+_STABLE_SUITE, _STABLE_GLIBC = "trixie", (2, 41)
+_KERNEL_SUITE, _KERNEL_PACKAGE = "testing", "user-mode-linux"
+_BOOTSTRAP_PACKAGES = ("?essential", "mawk", "mount", "e2fsprogs")
+"""These are extracted on the machine, and then install the base system."""
+_BASE_PACKAGES = (
+    *(*_BOOTSTRAP_PACKAGES, "systemd", "systemd-sysv", "dbus", "udev", "kmod", "iproute2", "procps", "netbase"),
+    *("open-iscsi", "multipath-tools", "sg3-utils"),
+)
+_PACKAGE = re.compile(r"[a-z0-9][a-z0-9+.-]*[a-z0-9+](=[0-9][A-Za-z0-9.+:~-]*)?")
+_FIRST_PROCESS = """#!/bin/sh -e
+export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin
+mount -n -t hostfs -o hostfs=/proc/self/cwd/ none /media
+. /media/init.sh
+"""
+"""The file /init. It runs the script in the kernel's working directory, which is thus not part of the image."""
+_INSTALL_SCRIPT = "install.sh"
+_STARTED = "install.sh has started"
+
+
+def print_progress(line: str) -> None:
+    sys.stderr.write(f"pairvol: Linux guest: {line}\n")
+
+
+def fetch_guest(packages: Iterable[str] = (), progress: Progress = print_progress) -> Guest:
+    """Return a guest with further Debian ``packages``, each ``NAME`` or ``NAME=VERSION``. Raises GuestUnavailable.
+
+    Only the parts that the cache lacks are downloaded. A cached part is never updated.
+    """
+    wanted = _check_packages(packages)
+    kernel = next((word for word in wanted if word.startswith(f"{_KERNEL_PACKAGE}=")), _KERNEL_PACKAGE)
+    wanted -= {kernel}
+    cache, suite, mirror = cache_directory(), _choose_suite(), os.environ.get(MIRROR_VARIABLE, "")
+    guest = replace(fetch_kernel(kernel, progress), suite=suite)
+
+    # Tests that add different packages to a cluster share the cluster's layer.
+    shared = set(CLUSTER_PACKAGES) if wanted.issuperset(CLUSTER_PACKAGES) else set()
+    recipe = (mirror, _FIRST_PROCESS, Path(__file__).with_name(_INSTALL_SCRIPT).read_text())
+    entry = cache
+    for layer in filter(None, (_BASE_PACKAGES, sorted(shared), sorted(wanted - shared))):
+        entry = name_entry(entry, "layer" if guest.images else suite, (*recipe, *layer))
+        build_once(cache, entry, partial(_build_image, guest, layer, progress), progress)
+        guest = replace(
+            guest, images=(*guest.images, entry / DISK), versions={**guest.versions, **_read_versions(entry)}
+        )
+    return replace(guest, packages=tuple(sorted(word.partition("=")[0] for word in wanted)))
+
+
+def fetch_kernel(package: str = _KERNEL_PACKAGE, progress: Progress = print_progress) -> Guest:
+    """Return a guest that has no images yet. ``package`` may have a version. Raises GuestUnavailable."""
+    if (sys.platform, platform.machine()) != ("linux", "x86_64"):
+        problem = f"a Linux host needs Linux on x86-64, but this machine has {sys.platform} on {platform.machine()}"
+        raise GuestUnavailable(problem, fix="run these tests on such a machine")
+
+    cache, mirror = cache_directory(), os.environ.get(MIRROR_VARIABLE, "")
+    entry = name_entry(cache, "kernel", (cache, mirror, package))  # the kernel's file names its loader in the cache
+    build_once(cache, entry, partial(_build_programs, package, entry, progress), progress)
+    return Guest(entry, _KERNEL_SUITE, (), _read_versions(entry))
+
+
+def _check_packages(packages: Iterable[str]) -> set[str]:
+    wanted = {packages} if isinstance(packages, str) else set(packages)
+    for word in wanted:
+        if not _PACKAGE.fullmatch(word):
+            raise GuestUnavailable(f"{quote(word)} is not a Debian package", fix="write NAME or NAME=VERSION")
+    return wanted
+
+
+def _choose_suite() -> str:
+    """Return the guest's suite. The machine's programs run with its C library, which must not be older than theirs."""
+    if suite := os.environ.get(SUITE_VARIABLE):
+        if not re.fullmatch("[a-z]+", suite):
+            raise GuestUnavailable(f"{SUITE_VARIABLE}: {quote(suite)} is not a suite", fix="use trixie or testing")
+        return suite
+    glibc = tuple(map(int, re.findall(r"\d+", platform.libc_ver()[1])[:2]))
+    return _STABLE_SUITE if glibc <= _STABLE_GLIBC else "testing"
+
+
+def _read_versions(entry: Path) -> dict[str, str]:
+    return dict(line.split() for line in (entry / "versions").read_text().splitlines())
+
+
+def _write_versions(entry: Path, versions: dict[str, str]) -> None:
+    (entry / "versions").write_text("".join(f"{name} {version}\n" for name, version in versions.items()))
+
+
+def _build_programs(kernel: str, entry: Path, progress: Progress, tree: Path) -> None:
+    """Extract the kernel and slirp4netns into ``tree``, which will become ``entry``."""
+    apt = open_suite(_KERNEL_SUITE, cache_directory() / "apt", progress)
+    version = {_KERNEL_PACKAGE: apt.resolve([kernel])[_KERNEL_PACKAGE]}  # its dependencies are for other uses
+    apt.unpack(version | apt.resolve(["slirp4netns", "patchelf"]), tree, progress)
+    _write_versions(tree, version)
+
+    # The kernel executes itself again, so it cannot be an argument of the loader.
+    own_libraries = ("--set-interpreter", entry / LOADER, "--set-rpath", entry / LIBRARIES)
+    run_tool([*load_program(tree, "patchelf"), *own_libraries, tree / "usr/bin/linux.uml"])
+
+
+def _build_image(lower: Guest, packages: Sequence[str], progress: Progress, entry: Path) -> None:
+    """Install ``packages`` on top of the images of ``lower``, into a new image in ``entry``."""
+    apt = open_suite(lower.suite, cache_directory() / "apt", progress)
+    versions = apt.resolve(packages, lower.images[-1].with_name("status") if lower.images else None)
+    work = entry / "work"
+    work.mkdir()
+    files = dict(zip(versions, apt.download(versions, work / "packages", progress), strict=True))
+
+    what = f"installing {len(files)} packages"
+    progress(what)
+    if not lower.images:
+        extract([files[name] for name in apt.resolve(_BOOTSTRAP_PACKAGES)], work / "bootstrap")
+        (work / "bootstrap/media").mkdir(exist_ok=True)
+        (work / "bootstrap/init").write_text(_FIRST_PROCESS)
+        (work / "bootstrap/init").chmod(0o755)
+
+    on_line = count_lines(("Unpacking ", "Setting up "), 2 * len(files) + 1, what, progress)
+    _install(lower, work, [file.name for file in files.values()], on_line)
+
+    (work / DISK).chmod(0o444)
+    for name in (DISK, "status"):
+        (work / name).rename(entry / name)
+    _write_versions(entry, versions)
+    shutil.rmtree(work)
+
+
+def _install(lower: Guest, work: Path, files: Sequence[str], on_line: Callable[[str], None]) -> None:
+    """Boot ``lower`` in ``work`` with install.sh. Raises GuestUnavailable."""
+    command = lower.prepare_script(work, _INSTALL_SCRIPT, {}, files)
+    command += ["mem=1G", "con=null", "con0=null,fd:1", "ssl=null"]
+    processor = str(secrets.choice(list(os.sched_getaffinity(0))))  # the kernel is much faster if it stays on one
+
+    try:
+        # The kernel keeps its memory in a file in TMPDIR. The default, /dev/shm, is too small in a container.
+        console = run_tool(["taskset", "-c", processor, *command], cwd=work, env={"TMPDIR": str(work)}, on_line=on_line)
+    except ToolFailed as error:
+        console = error.output
+    if (work / "status").exists():
+        return
+
+    log = cache_directory() / "install.log"
+    log.write_text(console)
+    problem, fix = "cannot install the guest's packages", f"see {log}, and check the free space there"
+    if _STARTED not in console:
+        problem, fix = "User-Mode Linux does not run on this machine", f"allow ptrace or seccomp filters; see {log}"
+    raise GuestUnavailable(f"{problem}: {ToolFailed(lower.kernel.name, console).problem}", fix=fix)

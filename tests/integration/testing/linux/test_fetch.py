@@ -1,0 +1,173 @@
+"""The download of the guest, from repositories in local directories."""
+
+import os
+import platform
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from target.testing.linux import debian
+from target.testing.linux.cache import GuestUnavailable, build_once
+from target.testing.linux.fetch import fetch_guest
+
+
+@pytest.fixture(autouse=True)
+def _empty_cache(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    for name in ("MIRROR", "KEYRING", "SUITE"):
+        monkeypatch.delenv(f"PAIRVOL_DEBIAN_{name}", raising=False)
+
+
+def test_parallel_workers_share_one_build(tmp_path):
+    builds, is_waiting = [], threading.Event()
+
+    def build(directory):
+        builds.append(directory)
+        assert is_waiting.wait(60)
+        (directory / "file").write_text("whole")
+
+    def work(_):
+        return (build_once(tmp_path, tmp_path / "entry", build, lambda line: is_waiting.set()) / "file").read_text()
+
+    with ThreadPoolExecutor() as workers:
+        assert list(workers.map(work, range(2))) == ["whole", "whole"]
+    assert len(builds) == 1
+
+
+def test_interrupted_build_is_repeated_from_the_start(tmp_path):
+    def interrupt(directory):
+        (directory / "half").touch()
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        build_once(tmp_path, tmp_path / "entry", interrupt, print)
+    entry = build_once(tmp_path, tmp_path / "entry", lambda directory: (directory / "whole").touch(), print)
+    assert os.listdir(entry) == ["whole"]
+
+
+@pytest.mark.parametrize("word", ["", "--purge", "systemd-", "a b", "?essential", "sbd/sid", "sbd="])
+def test_word_that_apt_would_interpret_is_refused(word):
+    with pytest.raises(GuestUnavailable, match="is not a Debian package; write NAME or NAME=VERSION"):
+        fetch_guest([word])
+
+
+def test_other_processor_is_refused(monkeypatch):
+    monkeypatch.setattr(platform, "machine", lambda: "aarch64")
+    with pytest.raises(GuestUnavailable, match="needs Linux on x86-64, but this machine has linux on aarch64"):
+        fetch_guest()
+
+
+def test_machine_without_apt_is_refused(monkeypatch, tmp_path):
+    monkeypatch.setattr(platform, "machine", lambda: "x86_64")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(GuestUnavailable, match="needs apt-get and dpkg-deb"):
+        fetch_guest()
+
+
+class Repository:
+    """An apt repository in ``directory``, with a new key, whose public part is ``keyring``."""
+
+    def __init__(self, directory, suite, origin):
+        self.directory, self.suite, self.origin = directory, suite, origin
+        self.url, self.keyring = f"copy:{directory}", directory / "keyring.gpg"
+        (directory / f"dists/{suite}/main/binary-amd64").mkdir(parents=True)
+        self._run("mkdir -m 700 keys; gpg --batch --passphrase '' --quick-generate-key test ed25519")
+        self._run("gpg --export >keyring.gpg")
+
+    def add(self, name, path="usr/share/file", content=b"content"):
+        tree = self.directory / name
+        (tree / "DEBIAN").mkdir(parents=True)
+        (tree / "DEBIAN/control").write_text(f"Package: {name}\nVersion: 1:1.0\nArchitecture: all\nDescription: x\n")
+        (tree / path).parent.mkdir(parents=True)
+        (tree / path).write_bytes(content)
+        self._run(f"""
+            dpkg-deb -Znone --build {name}
+            describe() {{ echo $(sha256sum <$1 | cut -c-64) $(wc -c <$1); }}
+            set -- $(describe {name}.deb)
+            list=main/binary-amd64/Packages
+            cd dists/{self.suite}
+            (cat ../../{name}/DEBIAN/control; printf 'Filename: {name}.deb\\nSHA256: %s\\nSize: %s\\n\\n' "$@") >>$list
+            printf '%s\\n' 'Origin: {self.origin}' 'Label: {self.origin}' 'Suite: {self.suite}' "Date: $(date -Ru)" \\
+                SHA256: " $(describe $list) $list" | gpg --clearsign >InRelease
+        """)
+
+    def _run(self, script):
+        variables = os.environ | {"GNUPGHOME": str(self.directory / "keys")}
+        script = f"trap 'gpgconf --kill gpg-agent' EXIT; {script}"
+        subprocess.run(["sh", "-ec", script], cwd=self.directory, env=variables, check=True, umask=0o022)
+
+
+@pytest.fixture
+def archive(tmp_path_factory, require_tool):
+    require_tool("gpg")
+    archive = Repository(tmp_path_factory.mktemp("debian"), "trixie", "Debian")
+    archive.add("sbd")
+    return archive
+
+
+@pytest.fixture
+def use_sources(tmp_path, monkeypatch):
+    """Return a function that makes a repository the only source of this machine, which has no package lists."""
+
+    def use(repository):
+        etc = tmp_path / "etc"
+        (etc / "apt.conf.d").mkdir(parents=True)
+        (etc / "sources.list").write_text(
+            f"deb [signed-by={repository.keyring}] {repository.url} {repository.suite} main"
+        )
+        (etc / "apt.conf").write_text('APT::Update::Pre-Invoke { "false"; }; APT::Get::AllowUnauthenticated "true";')
+        (tmp_path / "apt.conf").write_text(f'Dir::Etc "{etc}"; Dir::State::lists "{etc}/lists";')
+        monkeypatch.setenv("APT_CONFIG", str(tmp_path / "apt.conf"))
+
+    return use
+
+
+def fetch_file(tmp_path, package="sbd"):
+    apt = debian.open_suite("trixie", tmp_path / "a cache", print)
+    apt.unpack(apt.resolve([package]), tmp_path / "tree", print)
+    return (tmp_path / "tree/usr/share/file").read_text()
+
+
+@pytest.fixture
+def debian_machine(archive, use_sources, monkeypatch):
+    use_sources(archive)
+    monkeypatch.setenv(debian.KEYRING_VARIABLE, str(archive.keyring))
+
+
+def test_debian_without_package_lists_uses_its_own_mirror(debian_machine, tmp_path):
+    assert fetch_file(tmp_path, "sbd=1:1.0") == "content"
+
+
+def test_other_distribution_gets_mirror_and_keys_from_its_packages(
+    archive, use_sources, tmp_path, tmp_path_factory, monkeypatch
+):
+    keyring = tmp_path / "absent/keyring.gpg"
+    monkeypatch.setattr(debian, "_KEYRING", keyring)
+    ubuntu = Repository(tmp_path_factory.mktemp("ubuntu"), "noble", "Ubuntu")
+    ubuntu.add("debian-archive-keyring", keyring.relative_to("/"), archive.keyring.read_bytes())
+    ubuntu.add("debootstrap", "usr/sbin/debootstrap", f'#!/bin/sh\nDEF_MIRROR="{archive.url}"\n'.encode())
+    use_sources(ubuntu)
+    assert fetch_file(tmp_path) == "content"
+
+
+@pytest.mark.parametrize("package", ["sbd=2.0", "absent", "s.d"])
+def test_missing_package_or_version_is_named(debian_machine, tmp_path, package):
+    with pytest.raises(GuestUnavailable, match=f"{package.rpartition('=')[2]}.*; correct the name or the version"):
+        fetch_file(tmp_path, package)
+
+
+def test_damaged_package_is_refused(archive, debian_machine, tmp_path):
+    file = archive.directory / "sbd.deb"
+    file.write_bytes(file.read_bytes().replace(b"content", b"damaged"))
+    with pytest.raises(GuestUnavailable, match="Hash Sum mismatch"):
+        fetch_file(tmp_path)
+
+
+def test_mirror_with_another_key_is_refused(debian_machine, tmp_path, tmp_path_factory, monkeypatch):
+    other = Repository(tmp_path_factory.mktemp("other"), "trixie", "Debian")
+    other.add("sbd")
+    monkeypatch.setenv(debian.MIRROR_VARIABLE, other.url)
+    with pytest.raises(GuestUnavailable, match=f"is not signed.*{debian.KEYRING_VARIABLE}"):
+        fetch_file(tmp_path)
