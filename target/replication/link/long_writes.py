@@ -88,6 +88,11 @@ class LongWriteWindow:
         self._yield_bytes = min(self._yield_bytes + earned, MAX_YIELD_BYTES)
         return self._yield_bytes > 0 and self._is_replicating()
 
+    def stop_yielding(self) -> None:
+        """Disregard the short commands so far, because no more of their kind will follow."""
+        self._seen_commands = self._count_neighbour_commands()
+        self._yield_bytes = 0
+
     def transfer(self, link: Transfer) -> "YieldingTransfer":
         """Return a context manager for one long write, whose pieces wait for the window and then for ``link``."""
         self._tickets += 1

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
+from unittest.mock import ANY, patch
 
 import pytest
 from pyscsi.pyscsi.scsi import SCSI
@@ -25,6 +26,7 @@ from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.protocol.pair_status import HostService, StatusFlag
 from target.api.site_facts import SiteFacts
 from target.cli.main import main as cli
+from target.replication.link.send_window import SendWindow
 
 at_each_site = pytest.mark.parametrize("name", ["a", "b"])
 
@@ -195,6 +197,17 @@ def test_link_delay_adds_a_round_trip_to_a_write(pair: ActiveActivePair, name: s
     disk.write10(0, 1, block(0))
     assert time.monotonic() - began >= 0.2
     pair.link.delay(0)
+
+
+def test_first_long_write_crosses_the_link_whole_behind_a_probe(active_active_pair: ActiveActivePair) -> None:
+    """Pieces would take a round trip each. Without the probe, a new delay would shrink the send window."""
+    with (
+        patch.object(SendWindow, "on_probe_sent", autospec=True, side_effect=SendWindow.on_probe_sent) as probe,
+        patch.object(SendWindow, "on_sent", autospec=True, side_effect=SendWindow.on_sent) as send,
+    ):
+        active_active_pair.a.device().write(0, os.urandom(1 << 20))
+    probe.assert_any_call(ANY, ANY, is_leading=True)
+    send.assert_any_call(ANY, 1 << 20)
 
 
 @at_each_site

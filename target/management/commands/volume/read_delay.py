@@ -27,6 +27,7 @@ async def measure_read_delay(context: Context, name: str) -> float | None:
         # The link measures each request. These count as reads, so that they do not measure the queue of a file copy.
         replica.unit.activity.note_confirm(replica.volume.block_length)
         is_confirmed = await peer_requests.confirm_epoch(replica)
+        control.long_writes.stop_yielding()  # or the new volume's first long writes would take several round trips
         seconds = replica.link.scheduler.get_round_trip()
         if not is_confirmed or seconds <= _NOTABLE_SECONDS:
             return None
