@@ -174,7 +174,7 @@ class Device(DiskCommands):
         block_size: int | BlockSize | None = None,
     ) -> None:
         super().__init__(block_size)
-        self.url, account = _split_account(url, chap)
+        self.url, account = split_account(url, chap)
         unit = parse_unit_url(self.url, "device")
         if unit.target_name is None or unit.lun is None:
             raise UserError(f"device {self.url}: target and LUN are required: iscsi://HOST:PORT/TARGET/LUN")
@@ -423,8 +423,11 @@ def make_credentials(chap: Sequence[str]) -> ChapCredentials:
     raise UserError("chap must be (user, secret), or (user, secret, target user, target secret) for mutual CHAP")
 
 
-def _split_account(url: str, chap: Sequence[str] | None) -> tuple[str, Sequence[str] | None]:
-    """Return the URL without libiscsi's ``USER%SECRET@``, and the account to use. Errors do not show the secret."""
+def split_account(url: str, chap: Sequence[str] | None) -> tuple[str, Sequence[str] | None]:
+    """Return the URL without libiscsi's ``USER%SECRET@``, and the account to use.
+
+    Raises UserError, which does not show the secret.
+    """
     account, at, location = url.removeprefix("iscsi://").rpartition("@")
     if not at:
         return url, chap

@@ -14,6 +14,7 @@ from typing import Self
 from initiator_shim.device import Device, Rewrite
 from storage_model.errors import UserError, did_you_mean
 from storage_model.nexus import is_full_name
+from storage_model.options.address import split_address
 from storage_model.process.loop_thread import LoopThread
 from storage_model.requests import RequestKind
 from storage_model.standards.scsi_target_port_groups import AccessState
@@ -29,6 +30,7 @@ from target.emulator.faults.injector import SetFault
 from target.emulator.faults.syntax import parse_fault
 from target.iscsi.request_history import MAX_RECORDS, RequestRecord
 from target.iscsi.trace_output import Trace
+from target.testing.addresses import publishing
 from target.testing.faults import InjectedFault, Option, UnusedFaultWarning, format_fault
 
 _HOST_PREFIX = "iqn.2026-11.org.pairvol:"
@@ -73,6 +75,8 @@ class IscsiArray:
 
         self.address = self.ports[0].address
         """The ``host:port`` of the first port."""
+        for port in self.ports:
+            self._exit_stack.enter_context(publishing(split_address(port.address), self))
 
     async def _start(self) -> None:
         assembly = running_array(self._source, self._source.prepare(), self._testbed, should_wait_for_ports=False)

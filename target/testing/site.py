@@ -23,6 +23,7 @@ from target.emulator.control.lookup import find_unit
 from target.emulator.control.testbed import Testbed
 from target.iscsi.trace_output import Trace
 from target.replication.control.control import PairControl
+from target.testing.addresses import publishing
 from target.testing.array import IscsiArray, expand_host_name
 from target.testing.network import Uplink
 
@@ -208,7 +209,9 @@ class Site(IscsiArray):
         config = replace(config, broker=self.array.config.broker, trace=self._shim_trace)
         shim = AsyncExitStack()
         self._exit_stack.callback(lambda: self.thread.run(shim.aclose()))
-        return self.thread.run(shim.enter_async_context(serve_shim(config, listen_option="--portal")))
+        urls = self.thread.run(shim.enter_async_context(serve_shim(config, listen_option="--portal")))
+        self._exit_stack.enter_context(publishing(split_address(urls[0].split("/")[2]), self))
+        return urls
 
     def submit(self, command: CommandSpec[RequestT, ResultT], request: RequestT) -> Future[ResultT]:
         """Start a management command on the admin socket, without the process that :meth:`pairvol` needs.

@@ -41,6 +41,8 @@ from target.emulator.checks.results import SessionRecord, Violation
 from target.iscsi.request_history import RequestRecord
 from target.testing.array import IscsiArray, Port, Snapshot, VolumeData
 from target.testing.faults import InjectedFault, UnusedFaultWarning
+from target.testing.linux.host import CommandFailed, LinuxHost
+from target.testing.linux.network import LinuxHostFactory, LinuxNetwork
 from target.testing.network import Link, Witness, running_witness
 from target.testing.report import Report
 from target.testing.site import Site
@@ -60,6 +62,7 @@ __all__ = [
     "Capabilities",
     "Capacity",
     "CheckCondition",
+    "CommandFailed",
     "CommandTimeout",
     "DataOutPdu",
     "Designator",
@@ -73,6 +76,9 @@ __all__ = [
     "IscsiArray",
     "LbaStatus",
     "Link",
+    "LinuxHost",
+    "LinuxHostFactory",
+    "LinuxNetwork",
     "LogPage",
     "LoginRefused",
     "LoginRequestPdu",

@@ -5,9 +5,10 @@ pytest loads this module in every run, so it imports pairvol only when a fixture
 
 from __future__ import annotations
 
+import sys
 import tempfile
 from collections.abc import Callable, Generator, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
         ArrayPair,
         ArrayPairFactory,
         IscsiArray,
+        LinuxHostFactory,
+        LinuxNetwork,
         Report,
     )
 
@@ -184,3 +187,27 @@ def witness_url(tmp_path: Path) -> Iterator[str]:
     """The URL of an empty built-in witness without TLS, for ``endpoints`` in ``[witness]`` at both arrays."""
     with _import_api().running_witness(tmp_path / "witness") as url:
         yield url
+
+
+def _show_progress(config: pytest.Config, line: str) -> None:
+    """Print a step of a download at once. pytest would show it only after a failure."""
+    capture: Any = config.pluginmanager.get_plugin("capturemanager")
+    with nullcontext() if capture is None else capture.global_and_fixture_disabled():
+        sys.stderr.write(f"pairvol: Linux guest: {line}\n")
+        sys.stderr.flush()
+
+
+@pytest.fixture
+def linux_network(pairvol_report: Report, pytestconfig: pytest.Config) -> Iterator[LinuxNetwork]:
+    """The network of the test's Linux hosts. They are killed after the test."""
+    with _import_api().LinuxNetwork(partial(_show_progress, pytestconfig)) as network:
+        yield network
+
+
+@pytest.fixture
+def linux_host(linux_network: LinuxNetwork) -> LinuxHostFactory:
+    """A function that boots a :class:`LinuxHost`, with the arguments of :meth:`LinuxNetwork.add_host`.
+
+    Examples: ``linux_host()`` and ``linux_host("db1", packages=["postgresql"])``.
+    """
+    return linux_network.add_host

@@ -8,6 +8,7 @@ itself. This module exports every name that a test needs.
 - ``array_pair``: an :class:`ArrayPair`, two sites with shims, a quorum disk and an active/passive volume.
 - ``array_pair_factory``: a function that starts such sites with a witness or a fence level.
 - ``active_active_pair``: an :class:`ActiveActivePair`, two sites with an active/active volume and automatic failover.
+- ``linux_host``: a function that boots a :class:`LinuxHost` with open-iscsi and multipath, without root.
 - ``witness_url``: the URL of a built-in witness.
 
 Example::

@@ -1,0 +1,68 @@
+"""The commands and kernel messages of all Linux hosts of this process, for the report of a failed test. [IO]
+
+There is one journal, so that a report also has the hosts that a module shares.
+"""
+
+import math
+import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from enum import Enum
+
+from storage_model.quoting import shorten
+
+_MAX_ENTRIES = 20_000
+_MAX_TEXT_LENGTH = 160
+
+Weight = Enum("Weight", "DETAIL ROUTINE MINOR CHANGE NOTABLE")
+
+
+@dataclass(slots=True)
+class Entry:
+    """A command or an event of a host, whose software is ``versions``. The times are Unix times."""
+
+    time: float
+    host: str
+    versions: str
+    text: str
+    weight: Weight
+    end_time: float = 0.0
+    result: str = ""
+
+
+JOURNAL: deque[Entry] = deque(maxlen=_MAX_ENTRIES)
+
+
+def abbreviate(text: str) -> str:
+    """Return a script or its output as one short line."""
+    return shorten("; ".join(filter(None, map(str.strip, text.splitlines()))), _MAX_TEXT_LENGTH)
+
+
+@dataclass(frozen=True)
+class Recorder:
+    """The writer of one host's entries."""
+
+    host: str
+    versions: str
+
+    def add(self, text: str, weight: Weight = Weight.NOTABLE) -> Entry:
+        entry = Entry(time.time(), self.host, self.versions, text, weight)
+        JOURNAL.append(entry)
+        return entry
+
+    @contextmanager
+    def timing(self, text: str, weight: Weight) -> Iterator[Entry]:
+        """Record the block as a command. It gets ``weight`` if the block sets the result, and raises no exception."""
+        entry = self.add(text)
+        entry.end_time, entry.result = math.inf, "in progress"
+        try:
+            yield entry
+            entry.weight = weight
+        except BaseException as error:
+            if entry.result == "in progress":
+                entry.result = type(error).__name__
+            raise
+        finally:
+            entry.end_time = time.time()
