@@ -140,10 +140,7 @@ def _build_image(lower: Guest, packages: Sequence[str], progress: Progress, entr
     what = f"installing {len(files)} packages"
     progress(what)
     if not lower.images:
-        extract([files[name] for name in apt.resolve(_BOOTSTRAP_PACKAGES)], work / "bootstrap")
-        (work / "bootstrap/media").mkdir(exist_ok=True)
-        (work / "bootstrap/init").write_text(_FIRST_PROCESS)
-        (work / "bootstrap/init").chmod(0o755)
+        _extract_bootstrap([files[name] for name in apt.resolve(_BOOTSTRAP_PACKAGES)], work / "bootstrap")
 
     on_line = count_lines(("Unpacking ", "Setting up "), 2 * len(files) + 1, what, progress)
     _install(lower, work, [file.name for file in files.values()], on_line)
@@ -153,6 +150,15 @@ def _build_image(lower: Guest, packages: Sequence[str], progress: Progress, entr
         (work / name).rename(entry / name)
     _write_versions(entry, versions)
     shutil.rmtree(work)
+
+
+def _extract_bootstrap(packages: Sequence[Path], tree: Path) -> None:
+    """Create the root file system of the boot that installs the base system."""
+    extract(packages, tree)
+    run_tool(["chmod", "-R", "ug-s", tree])  # the files belong to this user, so mount would lose its privileges
+    (tree / "media").mkdir(exist_ok=True)
+    (tree / "init").write_text(_FIRST_PROCESS)
+    (tree / "init").chmod(0o755)
 
 
 def _install(lower: Guest, work: Path, files: Sequence[str], on_line: Callable[[str], None]) -> None:
@@ -174,4 +180,5 @@ def _install(lower: Guest, work: Path, files: Sequence[str], on_line: Callable[[
     problem, fix = "cannot install the guest's packages", f"see {log}, and check the free space there"
     if _STARTED not in console:
         problem, fix = "User-Mode Linux does not run on this machine", f"allow ptrace or seccomp filters; see {log}"
-    raise GuestUnavailable(f"{problem}: {ToolFailed(lower.kernel.name, console).problem}", fix=fix)
+    cause = ToolFailed(lower.kernel.name, console.partition("\nCPU: ")[0])  # without the stack of a panic
+    raise GuestUnavailable(f"{problem}: {cause.problem}", fix=fix)

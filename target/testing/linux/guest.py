@@ -23,7 +23,7 @@ LIBRARIES = "usr/lib/x86_64-linux-gnu"
 LOADER = f"{LIBRARIES}/ld-linux-x86-64.so.2"
 DISK = "disk.img"
 """The name of the image that a boot writes to, in its directory."""
-_KERNEL_OPTIONS = ("ro", "init=/init", "seccomp=auto", "uml_dir=.", "audit=0", "quiet", "noreboot")
+_KERNEL_OPTIONS = ("ro", "init=/init", "seccomp=auto", "uml_dir=.", "security=none", "audit=0", "quiet", "noreboot")
 _DISK_BYTES = 8 << 30  # sparse
 _REPORTED_PACKAGES = ("user-mode-linux", "systemd", "open-iscsi", "multipath-tools")
 

@@ -59,15 +59,16 @@ if [ -n "$FIRST_BOOT" ]; then
         [ ! -e "$library" ] || ln -sf "$library" /usr/lib/x86_64-linux-gnu
     done
     tr -d - </proc/sys/kernel/random/uuid >/etc/machine-id
-    mkdir -p /etc/selinux && echo SELINUX=disabled >/etc/selinux/config
     printf 'defaults {\n    find_multipaths yes\n}\n' >/etc/multipath.conf
 fi
 
 # An empty file cancels a unit, a generator, or a link that starts a unit at boot. tmp.mount would hide the machine's
 # /tmp, and the timer would clean it. The others only take time, above all udev's scan of the kernel's built-in devices.
 cd /run
-mkdir -p systemd/system-generators systemd/system/sysinit.target.wants systemd/system/multi-user.target.wants
+mkdir -p systemd/system-generators systemd/system/sysinit.target.wants systemd/system/multi-user.target.wants \
+    systemd/system/multi-user.target.d
 cd systemd/system
+printf '[Unit]\nWants=remote-fs.target\n' >multi-user.target.d/remote-fs.conf
 for name in tmp.mount systemd-tmpfiles-clean.timer systemd-remount-fs.service; do : >$name; done
 for name in dbus.service getty.target systemd-logind.service systemd-user-sessions.service; do
     : >multi-user.target.wants/$name
