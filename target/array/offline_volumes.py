@@ -14,7 +14,7 @@ from storage_model.pair.restart import restart_records
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 from storage_model.standards.scsi_sense import AscAscq
-from storage_model.volume import Buffer, NotReady
+from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, NotReady
 from target.api.site_facts import CauseKind
 from target.array.storage import Storage
 from target.array.store_identity import StoreRefused
@@ -262,7 +262,10 @@ class AbsentVolume(Volume):
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         await self.read(offset_bytes, len(data))
 
-    unmap = block_status = read
+    unmap = read
+
+    async def block_status(self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS) -> NoReturn:
+        await self.read(offset_bytes, length_bytes)
 
     async def flush(self) -> None:
         await self.read(0, 0)
