@@ -127,6 +127,7 @@ class Fault:
     - ``length_bytes`` (SHORT): the amount of data that is transferred.
     - ``data`` (REPLY): the Data-In, before it is cut to the allocation length.
     - ``argument``: "before" or "after" (DISCONNECT), "header" or "data" (BAD_DIGEST), or ``host:port`` (REDIRECT).
+    - ``spares_unmaps`` (FAIL): True if commands that only deallocate blocks are not hit.
     """
 
     text: str
@@ -139,6 +140,7 @@ class Fault:
     length_bytes: int = 0
     data: bytes = b""
     argument: str = ""
+    spares_unmaps: bool = False
 
     @property
     def reports_success(self) -> bool:

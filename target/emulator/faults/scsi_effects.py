@@ -12,7 +12,7 @@ from storage_model import requests
 from storage_model.errors import CheckCondition
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.requests import ReceivedRequest
-from storage_model.standards.scsi_cdb import OperationCode, cdb_length
+from storage_model.standards.scsi_cdb import ANCHOR, UNMAP_ANCHOR, UNMAP_BIT, OperationCode, cdb_length
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, MediumFailure, OutcomeUnknown, VolumeError
@@ -78,6 +78,13 @@ def inject_faults(faults: FaultInjector, context: CommandContext, execute: Execu
     return None if fault is None else command.run(fault)
 
 
+def _only_deallocates(task: ScsiTask) -> bool:
+    """Return True for UNMAP, and for a WRITE SAME that has the same effect. With ANCHOR, both need space."""
+    if task.cdb[0] in (OperationCode.WRITE_SAME_10, OperationCode.WRITE_SAME_16):
+        return task.cdb[1] & (UNMAP_BIT | ANCHOR) == UNMAP_BIT and not any(task.data_out)
+    return task.cdb[0] == OperationCode.UNMAP and not task.cdb[1] & UNMAP_ANCHOR
+
+
 class _FaultyCommand:
     """One command that is being matched against the faults, or that they have hit."""
 
@@ -95,6 +102,8 @@ class _FaultyCommand:
         task = self._task
         if isinstance(task, CopyManagerTask):  # an internal read or write of EXTENDED COPY, which sees only bad blocks
             return fault.effect is Effect.FAIL and fault.match.blocks is not None and not fault.reports_success
+        if fault.spares_unmaps:
+            return not _only_deallocates(task)
         if fault.effect in (Effect.SHORT, Effect.CORRUPT):
             in_cdb = (blocks * self._lu.block_length for _, blocks in self._request.ranges)
             return min([len(task.data_out) or task.data_in_length, *in_cdb]) > fault.length_bytes

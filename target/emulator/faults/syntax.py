@@ -137,7 +137,10 @@ def _parse_effect(text: str, field: str, options: Mapping[str, str]) -> Fault:
             return build(frozenset(each for each in requests.ALL_REQUESTS if each.kind in _ERROR_CODES))
         case "full", None:
             no_space = SenseKey.DATA_PROTECT, AscAscq.SPACE_ALLOCATION_FAILED_WRITE_PROTECT
-            return replace(build(requests.WRITES), sense=no_space)
+            # A host recovers by freeing space, so UNMAP fails only if the option names it.
+            names = options.get("on", "write").split("+")
+            is_general = any(select_requests(each.strip()) >= requests.WRITES for each in names)
+            return replace(build(requests.WRITES), sense=no_space, spares_unmaps=is_general)
         case "busy", None:
             return replace(build(_COMMANDS), status=ScsiStatus.BUSY)
         case ("hang" | "ignore" | "power-cut", None) | ("disconnect", None | "before"):

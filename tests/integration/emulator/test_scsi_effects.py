@@ -67,6 +67,25 @@ def test_failed_command_has_the_sense_code_and_lba(iscsi_array, disk, fault, com
     assert (reply.status, reply.sense, reply.sense.information) == (ScsiStatus.CHECK_CONDITION, sense, lba)
 
 
+@pytest.mark.parametrize(
+    ("options", "command", "fields", "is_accepted"),
+    [
+        ({}, "UNMAP", {}, True),
+        ({"on": "write", "lba": 0}, "UNMAP", {}, True),
+        ({}, "WRITE SAME(16)", {"unmap": True, "write": bytes(512)}, True),
+        ({}, "WRITE SAME(16)", {"unmap": True, "write": b"y" * 512}, False),
+        ({}, "WRITE SAME(10)", {"write": bytes(512)}, False),
+        ({}, "UNMAP", {"anchor": True}, False),
+        ({"on": "UNMAP"}, "UNMAP", {}, False),
+    ],
+)
+def test_full_disk_accepts_commands_that_free_space(iscsi_array, disk, options, command, fields, is_accepted) -> None:
+    disk.write(0, b"x" * 512)
+    fault = iscsi_array.full(**options)
+    reply = disk.send(command, lba=0, blocks=1, **fields)
+    assert (reply.is_good, fault.hits, read_letters(disk)) == ((True, 0, b"\0") if is_accepted else (False, 1, b"x"))
+
+
 @pytest.mark.parametrize("status", ["BUSY", "RESERVATION CONFLICT", "TASK SET FULL", "ACA ACTIVE", "TASK ABORTED"])
 def test_command_with_an_injected_status_is_not_executed(iscsi_array: IscsiArray, disk: Device, status: str) -> None:
     iscsi_array.fail(status=status, times=1)
