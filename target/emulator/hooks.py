@@ -46,8 +46,7 @@ class EmulatorFaultHooks(FaultHooks):
         return tuple(FaultReport(str(each.fault), each.hits, each.is_active) for each in applicable)
 
     def covers_lun(self, lun: int) -> bool:
-        matches = (each.fault.match for each in self._faults.active)
-        return any(match.lun in (None, lun) and match.has_commands for match in matches)
+        return not self._faults.covered_luns.isdisjoint((None, lun))
 
     def is_exempt(self, initiator_name: str) -> bool:
         return self._faults.is_exempt(initiator_name)

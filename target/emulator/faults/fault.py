@@ -68,13 +68,16 @@ class Match:
     page: tuple[int, int] | None = None
 
     def includes(self, request: ReceivedRequest) -> bool:
+        return self.includes_kind(request) and (self.blocks is None or self.first_block(request.ranges) is not None)
+
+    def includes_kind(self, request: ReceivedRequest) -> bool:
+        """Return True if ``request`` matches in everything but its blocks."""
         return (
             request.type in self.types
             and (self.lun in (None, request.lun) or request.type in WITHOUT_LUN)
             and self.page in (None, request.page)
             and self.port in (None, request.port)
             and (self.host is None or matches_host(self.host, request.initiator_name))
-            and (self.blocks is None or self.first_block(request.ranges) is not None)
         )
 
     def first_block(self, ranges: Iterable[tuple[int, int]]) -> int | None:

@@ -19,6 +19,7 @@ from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.requests import ReceivedRequest
 from storage_model.standards.scsi_pages import VpdPage
 from target.emulator.faults.fault import MAX_FAULTS, Effect, Fault
+from target.emulator.faults.fault_index import MatchIndex
 from target.iscsi.request_history import RequestHistory
 
 log = logging.getLogger("pairvol.faults")
@@ -152,6 +153,9 @@ class FaultInjector:
         """True once every unshared LU needs a write cache, whose contents a power cut discards."""
         self.faults: list[SetFault] = []
         self.active: list[SetFault] = []
+        self.covered_luns: set[int | None] = set()
+        """The LUNs whose commands an active fault can match. None stands for all."""
+        self._index = MatchIndex(())  # of ``faults``
         self.obscured: set[tuple[int | None, Description]] = set()
         """The replies that a fault has ever hit, with their LUN. An initiator may have kept a false one, or have none.
 
@@ -177,7 +181,7 @@ class FaultInjector:
             if (seconds := each.fault.schedule.duration_seconds) is not None:
                 each.expiry = self.environment.call_later(seconds, partial(self._expire, each))
         self.faults += added
-        self._update_active()
+        self._update_index()
         return added
 
     def replace(self, lun: int, faults: Sequence[Fault]) -> None:
@@ -196,7 +200,7 @@ class FaultInjector:
             each.end(wakes_paused=True)
             if not each.hits:
                 self._removed_unfired.append(each)
-        self._update_active()
+        self._update_index()
 
     def list_unfired(self) -> list[SetFault]:
         """Return the faults without a hit, including removed ones."""
@@ -229,7 +233,8 @@ class FaultInjector:
     def _list_matching(self, request: ReceivedRequest, can_apply: CanApply) -> list[SetFault]:
         if self.is_exempt(request.initiator_name):
             return []
-        return [each for each in self.active if each.fault.match.includes(request) and can_apply(each.fault)]
+        matching = (self.faults[position] for position in self._index.find(request))
+        return [each for each in matching if each.is_active and can_apply(each.fault)]
 
     def _count_match(self, matched: SetFault, request: ReceivedRequest) -> bool:
         if not matched.count_match():
@@ -238,7 +243,8 @@ class FaultInjector:
         description = _DESCRIPTIONS.get((request.type.family, request.page))
         if description is not None:
             self.obscured.add((request.lun, description))
-        self._update_active()
+        if not matched.is_active:
+            self._update_active()
         return True
 
     async def pause(self, hit: SetFault, wake: Event) -> None:
@@ -259,5 +265,10 @@ class FaultInjector:
         expired.end(wakes_paused=expired.fault.effect is Effect.HANG)
         self._update_active()
 
+    def _update_index(self) -> None:
+        self._index = MatchIndex([each.fault.match for each in self.faults])
+        self._update_active()
+
     def _update_active(self) -> None:
         self.active[:] = [each for each in self.faults if each.is_active]  # in place, because the hooks share the list
+        self.covered_luns = {each.fault.match.lun for each in self.active if each.fault.match.has_commands}

@@ -1,5 +1,7 @@
 """The fault syntax, the matching and schedule of faults, and the catalogue of requests."""
 
+import random
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -7,7 +9,8 @@ from hypothesis import strategies as st
 from storage_model import requests
 from storage_model.errors import UserError
 from storage_model.requests import ReceivedRequest, identify_command, list_block_ranges, select_requests
-from target.emulator.faults.fault import MAX_FAULTS, Effect, FaultSchedule
+from target.emulator.faults.fault import MAX_FAULTS, Effect, FaultSchedule, Match
+from target.emulator.faults.fault_index import MatchIndex
 from target.emulator.faults.syntax import parse_fault, parse_faults, parse_unit_attention
 from target.scsi.commands.table import COMMAND_ROWS
 from target.scsi.unit.command_row import DataDirection
@@ -183,6 +186,32 @@ def test_fault_list_skips_comments_and_rejects_bad_or_excess_lines() -> None:
 def test_match_requires_every_option(options: str, is_match: bool) -> None:
     request = ReceivedRequest(READ_10, HOST_A, 2, 1, [(10, 2)])
     assert parse_fault(f"fail,{options}", "").match.includes(request) is is_match
+
+
+def test_index_finds_the_same_faults_as_a_scan() -> None:
+    choices = random.Random(0)
+
+    def draw_range() -> tuple[int, int]:
+        return choices.randrange(100), choices.choice([1, 1, 2, 3, 8, 9, 50, (1 << 64) - 1])
+
+    others = ["", "", ",lun=1", ",host=a", ",host=b", ",port=2", ",on=write"]
+    texts = ["fail,lba={},blocks={}".format(*draw_range()) + choices.choice(others) for _ in range(100)]
+    matches = [parse_fault(text, "fault").match for text in (*texts, "fail", "fail,on=flush")]
+    index = MatchIndex(matches)
+    for _ in range(300):
+        ranges = [choices.choice([draw_range(), (5, 0)]) for _ in range(choices.randrange(3))]
+        request = ReceivedRequest(READ_10, HOST_A, choices.randint(1, 2), choices.randrange(2), ranges)
+        assert index.find(request) == [position for position, match in enumerate(matches) if match.includes(request)]
+
+
+def test_index_does_not_visit_the_faults_of_other_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    index = MatchIndex([Match(requests.READS, range(lba, lba + 1)) for lba in range(1000)])
+    index.find(ReceivedRequest(READ_10, HOST_A, 1, 0, [(0, 1)]))
+
+    visited = []
+    monkeypatch.delattr(Match, "includes_kind")
+    monkeypatch.setattr(Match, "first_block", lambda match, _: visited.append(match) or 0)
+    assert index.find(ReceivedRequest(READ_10, HOST_A, 1, 0, [(500, 2)])) == [500, 501] and len(visited) == 2
 
 
 def test_schedule_skips_then_selects_every_nth_request() -> None:
