@@ -6,7 +6,7 @@ import stat
 import threading
 import time
 from collections.abc import Iterable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import BinaryIO
 
@@ -51,13 +51,24 @@ class Trace:
             self.log_line(site, f"pair {status.pair_name}: {old} -> {status.summary}")
 
     def write(self, site: str, packets: Iterable[bytes]) -> None:
-        """Append packets with the current time to each capture file, in one unbuffered write. Thread-safe."""
+        """Append packets with the current time to each capture file, and end a capture that fails. Thread-safe."""
         now = time.time()
         interface = self._sites.index(site)
         blocks = b"".join(packet_block(packet, now, interface) for packet in packets)
         with self._write_lock:  # a pipe would mix the long writes of two sites
-            for file in self.files:
-                file.write(blocks)
+            for file in self.files.copy():
+                self._append(file, blocks)
+
+    def _append(self, file: BinaryIO, blocks: bytes) -> None:
+        written = 0
+        try:
+            while written < len(blocks):  # a write is short if the disk fills up
+                written += file.write(blocks[written:])
+        except OSError as error:
+            log.error("--trace %s: %s; the capture has ended, and hosts are not affected", file.name, error.strerror)
+            self.files.remove(file)
+            with suppress(OSError), file:  # a pipe cannot be truncated
+                file.truncate(file.tell() - written)  # Wireshark would call a file with half a packet damaged
 
     def close(self) -> None:
         for file in self.files:

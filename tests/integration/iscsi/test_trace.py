@@ -1,8 +1,11 @@
 """``pairvol serve --trace``: one log line per command, or a packet capture for Wireshark."""
 
+import os
 import re
+import resource
 import subprocess
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -69,3 +72,29 @@ def test_only_its_owner_can_read_a_capture(tmp_path: Path, exists: bool) -> None
         capture.chmod(0o666)
     Trace([str(capture)]).close()
     assert capture.stat().st_mode & 0o777 == 0o600
+
+
+async def test_full_capture_ends_with_a_whole_packet_and_hosts_continue(tmp_path: Path) -> None:
+    capture = tmp_path / "trace.pcapng"
+    async with running_array(tmp_path, *ANY, "--volume", "64MiB", "--trace", str(capture)) as array:
+        resource.prlimit(array.process.pid, resource.RLIMIT_FSIZE, (100_001, 100_001))
+        for _ in range(2):
+            session = await array.connect()
+            reply = await session.execute(0, encode_block_cdb(OperationCode.WRITE_10, 0, 512), bytes(256 << 10))
+            assert reply.status == 0
+            await session.logout()
+        assert array.log.count(f"--trace {capture}: File too large; the capture has ended") == 1
+
+    data = capture.read_bytes()
+    assert data[-int.from_bytes(data[-4:], "little") :][4:8] == data[-4:]  # a block has its length at both ends
+
+
+def test_capture_whose_reader_has_left_ends_alone(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")
+    reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
+    with closing(Trace([str(pipe), str(tmp_path / "file")])) as trace:
+        os.close(reader)
+        trace.write("", [b"first"])
+        trace.write("", [b"second"])
+    assert caplog.messages == [f"--trace {pipe}: Broken pipe; the capture has ended, and hosts are not affected"]
+    assert re.search(b"first.*second", (tmp_path / "file").read_bytes(), re.DOTALL)
