@@ -11,8 +11,8 @@ from storage_model.quoting import quote
 
 _MAX_BYTES = 1 << 20
 _FIX = (
-    "paste only the output of sg3_utils with -H or -HHH, of hexdump -C or of xxd; keep its spaces, and delete shell"
-    " prompts and e-mail quoting"
+    "paste only the output of sg3_utils with -HHH, of hexdump -C or of xxd; keep its spaces, and delete shell prompts"
+    " and e-mail quoting"
 )
 
 _BYTE = "[0-9a-f]{2}"
@@ -29,6 +29,8 @@ _REPETITION = "*"
 
 _HEADING = re.compile(r"\bVPD (page|INQUIRY)|peripheral_type: |^Peripheral device type: ")
 """The lines that sg3_utils prints above the bytes."""
+_ATA_WORDS = re.compile(rf"(?<= {_BYTE}\n\n)([0-9a-f]{{4}}( [0-9a-f]{{4}}){{7}}(\n|$)){{32}}")
+"""The input for hdparm that ``sg_vpd --all -HHH`` prints after other pages, in place of the ATA Information page."""
 
 
 def read_dump(text: str, where: str) -> bytes:
@@ -44,6 +46,7 @@ def read_dump(text: str, where: str) -> bytes:
 def _list_lines(text: str) -> dict[int, str]:
     """Return the lines by their number, without comments, empty lines and headings."""
     lines: dict[int, str] = {}
+    text = _ATA_WORDS.sub("\n" * 32, "\n".join(map(str.strip, text.splitlines())))
     for number, full_line in enumerate(text.splitlines(), 1):
         line = full_line.partition("#")[0].strip()
         if line.startswith("Peripheral device type: "):

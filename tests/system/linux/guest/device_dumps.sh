@@ -16,9 +16,9 @@ dump() {
 }
 dump inquiry 'sg_inq -r -l 96' 'sg_inq -H'{,H,HH,HHH}
 dump capacity 'sg_readcap -l -r' 'sg_readcap -l -H'{,H,HH}
-dump vpd 'sg_vpd -p di -r' 'sg_vpd -p di -H'{,H,HH,HHH} 'sg_vpd -a -H'{,HHH} 'sg_inq -p 0x83 -H'
+dump vpd 'sg_vpd -p di -r' 'sg_vpd -p di -H'{,H,HH,HHH} 'sg_vpd -a -H'{,HH,HHH} 'sg_inq -p 0x83 -H'
 dump mode 'sg_modes -a -r' 'sg_modes -a'{,\ -6}\ -H{,HH}
-dump commands 'sg_opcodes -r' 'sg_opcodes -H'
+dump commands 'sg_opcodes -r' 'sg_opcodes -H'{,HH}
 echo 1 >/sys/block/sda/device/delete
 until_true modprobe -r scsi_debug
 

@@ -61,12 +61,12 @@ for name in lio tgt; do
 done
 
 disk=$(disk_of tgt 1)
-sg_inq -H "$disk" >/share/inquiry.hex
+sg_inq -HHH "$disk" >/share/inquiry.hex
 sg_readcap --long -HHH "$disk" >/share/capacity.hex
-sg_vpd --all -HHHH "$disk" >/share/vpd.hex
-sg_modes -aa -H "$disk" >/share/mode.hex
+sg_vpd --all -HHH "$disk" >/share/vpd.hex
+sg_modes -aa -HHH "$disk" >/share/mode.hex
 sg_modes -aa --control=1 -HHH "$disk" >/share/changeable.hex
-sg_opcodes -H "$disk" >/share/commands.hex
+sg_opcodes -HHH "$disk" >/share/commands.hex
 
 cd "$PAIRVOL_ROOT"
 "$PAIRVOL_VENV/bin/python" -m target capture "$(sg_of /dev/sda)" >/share/scsi_debug.shipped.toml

@@ -30,6 +30,12 @@ def test_dump_gives_the_original_bytes(text: str) -> None:
     assert read_dump(text, "dump") == INQUIRY
 
 
+def test_ata_identify_words_between_pages_are_omitted() -> None:
+    words = " 0c5a 3fff c837 0010 0000 0000 003f 0000\r\n" * 32
+    assert read_dump(f"00 80 00 01 33\n\n{words}\n00 b1 00 00", "dump") == bytes.fromhex("00 80 00 01 33 00 b1 00 00")
+    assert read_dump(words, "dump") == bytes.fromhex(words)
+
+
 def test_later_lines_of_a_captured_profile_are_not_taken_for_rows_with_offsets() -> None:
     """The last line of a mode page of 25 bytes can look like a row at offset 0, and the caching page starts with 08."""
     text = f"00 33 00 10 00 00 00 00\n01 17{14 * ' 00'}\n00{8 * ' 00'}\n08 12{14 * ' 00'}\n00 00 00 00"
