@@ -368,8 +368,8 @@ class IscsiArray:
     def power_cut(self, seed: int | None = None) -> None:
         """Cut the power until :meth:`restart`. The sessions, reservations and unflushed writes are lost.
 
-        With a ``seed``, the newest unflushed write is lost, and a repeatable random half of the others survives. Raises
-        UserError with ``record=False``, or if a volume is replicated.
+        With a ``seed``, a repeatable random half of the unflushed writes survives. Raises UserError with
+        ``record=False``, or if a volume is replicated.
         """
         self.thread.run(self._testbed.power_off(seed))
 

@@ -246,7 +246,7 @@ class Testbed:
             try:
                 # A SANITIZE or FORMAT UNIT continues, so the blocks that it has already erased must stay erased.
                 if loses_cache and isinstance(unit.volume, WriteCache) and unit.operation is None:
-                    lost = await unit.volume.discard(seed)
+                    lost = await unit.volume.discard(seed, unit.lun)
                     log.info("LUN %d: %s: %d unflushed writes were discarded", unit.lun, reason, lost)
                 else:
                     await unit.volume.flush()

@@ -3,7 +3,9 @@
 The cache is an undo log. Writes go to the volume at once, and the data that they replace is kept until the next flush.
 """
 
+import re
 from asyncio import Lock
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -42,24 +44,24 @@ class WriteCache(VolumeFilter):
         self.needs_write_through = False  # a test wants to see which writes its initiator leaves unflushed
         self._writes: deque[_Write] = deque()
         self._used_bytes = 0
-        self._lock = Lock()  # keeps the log in the order in which the writes took effect
+        self.lock = Lock()  # keeps the log in the order in which the writes took effect
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         return await self.backing.read(offset_bytes, length_bytes)
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        async with self._lock:
+        async with self.lock:
             old_data = None if fua else bytes(await self.backing.read(offset_bytes, len(data)))
             await self.backing.write(offset_bytes, data, fua=fua)
             self._record(offset_bytes, len(data), old_data)
 
     async def flush(self) -> None:
-        async with self._lock:
+        async with self.lock:
             await self.backing.flush()
             self._clear()
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
-        async with self._lock:
+        async with self.lock:
             await self.backing.unmap(offset_bytes, length_bytes)
             self._record(offset_bytes, length_bytes, None)
 
@@ -69,50 +71,46 @@ class WriteCache(VolumeFilter):
         return await self.backing.block_status(offset_bytes, length_bytes, limit)
 
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
-        async with self._lock:
+        async with self.lock:
             await self.backing.write_atomic(offset_bytes, data)
             self._record(offset_bytes, len(data), None)
 
     async def replace_key(self) -> None:
-        async with self._lock:
+        async with self.lock:
             await self.backing.replace_key()
             self._clear()  # a power cut must not bring erased data back
 
-    async def discard(self, seed: int | None) -> int:
+    async def discard(self, seed: int | None, lun: int) -> int:
         """Undo the unflushed writes, and return their number. Raises ``VolumeError``.
 
-        With a ``seed``, the newest write is lost, and each older one survives with a probability of one half.
+        With a ``seed``, each write survives with a probability of one half. Each ``lun`` has its own random numbers.
         """
-        async with self._lock:
+        async with self.lock:
             lost = 0
-            # The blocks that no newer, surviving write has overwritten.
-            exposed = {block for write in self._writes if write.old_data is not None for block in write.blocks}
+            # The blocks that an undo can restore, each with a flag that is set until a surviving write covers it.
+            # Bisection finds the flags of a write, because an UNMAP can cover the whole volume.
+            cached = sorted({block for write in self._writes if write.old_data is not None for block in write.blocks})
+            exposed = bytearray(b"\1") * len(cached)
 
             # Newest first, so that a block that several lost writes have changed ends with its oldest data.
             for age, (blocks, old_data) in enumerate(reversed(self._writes)):
-                survives = seed is not None and lost > 0 and draw(seed, age) < 0.5
-                if old_data is None or survives:
-                    # This write stays (one without old_data is durable), so the undo of an older write must skip its
-                    # blocks. Iterate over the smaller collection, because an UNMAP can cover the whole volume.
-                    exposed -= (
-                        {block for block in exposed if block in blocks} if len(blocks) > len(exposed) else {*blocks}
-                    )
+                first, end = bisect_left(cached, blocks.start), bisect_left(cached, blocks.stop)
+                if old_data is None or (seed is not None and draw(seed, lun << 32 | age) < 0.5):
+                    exposed[first:end] = bytes(end - first)
                 else:
-                    await self._restore(blocks, old_data, exposed)
+                    await self._restore(blocks, old_data, exposed[first:end])
                     lost += 1
 
             await self.backing.flush()
             self._clear()
             return lost
 
-    async def _restore(self, blocks: range, old_data: bytes, exposed: set[int]) -> None:
+    async def _restore(self, blocks: range, old_data: bytes, exposed: bytearray) -> None:
+        """Write back each run of ``blocks`` whose flags in ``exposed`` are set."""
         length = self.block_length
-        if exposed.issuperset(blocks):
-            await self.backing.write(blocks.start * length, old_data)
-            return
-        for block in sorted(exposed.intersection(blocks)):
-            start = (block - blocks.start) * length
-            await self.backing.write(block * length, old_data[start : start + length])
+        for run in re.finditer(b"\1+", exposed):
+            data = old_data[run.start() * length : run.end() * length]
+            await self.backing.write(blocks[run.start()] * length, data)
 
     def _record(self, offset_bytes: int, length_bytes: int, old_data: bytes | None) -> None:
         blocks = range(offset_bytes // self.block_length, (offset_bytes + length_bytes) // self.block_length)

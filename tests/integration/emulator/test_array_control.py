@@ -62,7 +62,20 @@ def test_seed_selects_the_surviving_writes() -> None:
             return read_letters(array.device(), 0, 32)
 
     first = survivors(1)
-    assert first == survivors(1) != survivors(2) and 8 < first.count(b"x") < 24 and first[-1] == 0
+    assert first == survivors(1) != survivors(2) and 8 < first.count(b"x") < 24
+
+
+def test_seeds_keep_any_subset_of_the_writes_and_differ_between_luns(iscsi_array_factory: ArrayFactory) -> None:
+    array = iscsi_array_factory(["1M", "1M"])
+    outcomes = []
+    for seed in range(1, 25):
+        for lun in 0, 1:
+            with array.device(lun) as disk:
+                disk.write(1, bytes([seed]) * 512)
+                disk.write(0, bytes([seed]) * 512)
+        cycle_power(array, seed)
+        outcomes.append([tuple(each == seed for each in array.volume(lun).read(0, 2)[::512]) for lun in (0, 1)])
+    assert len({one for one, _ in outcomes}) == 4 and any(one != other for one, other in outcomes)
 
 
 def test_seeded_power_cut_leaves_a_version_no_older_than_the_durable_one(iscsi_array: IscsiArray) -> None:
