@@ -48,9 +48,10 @@ async def open_filter(
             is_complete=lambda: backend.backed is None or backend.backed.is_complete,
         )
 
+    base = store if config.initial_data is None else config.initial_data.cover(store, config.lun)
     snapshot_filter = await snapshots.attach(
         name,
-        backend.backed or store,
+        backend.backed or base,
         files,
         native=native,
         problem=problem,

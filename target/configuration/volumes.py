@@ -31,6 +31,7 @@ from target.scsi.unit.limits import MAXIMUM_TRANSFER_BYTES
 if TYPE_CHECKING:
     from target.scsi.unit.features import UnitFeatures
     from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
+    from target.volume import Volume
 
 MAX_LUN = 16383
 MAX_PHYSICAL_BLOCK_BYTES = 1 << 20
@@ -154,6 +155,14 @@ class EmulatedDisk(Protocol):
     def is_same_disk(self, one: "UnitIdentity", other: "UnitIdentity") -> bool: ...
 
 
+class InitialData(Protocol):
+    """The data with which a test's volume in memory starts. ``target.testing.crash_states`` implements it."""
+
+    def cover(self, store: "Volume", lun: int) -> "Volume":
+        """Return a volume with the data for ``lun``, whose changes go to the empty ``store``."""
+        ...
+
+
 def explain_hand_written(subject: str, source: str, fix: str, option_fix: str = "") -> UserError:
     """Return the error for a command that would change a hand-written volume.
 
@@ -239,6 +248,7 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
     """The longest read or write, at most 32 MiB. Default: the device profile's, or 32 MiB."""
     device_profile: Annotated[EmulatedDisk | None, NOT_A_KEY] = None
     """The contents of ``emulate``, once ``attach_device_profile`` has read them."""
+    initial_data: Annotated[InitialData | None, NOT_A_KEY] = None
 
     @property
     def inquiry_fields(self) -> dict[str, str]:

@@ -1,6 +1,7 @@
 """The emulator's implementations of the core's hooks. The base classes document the methods."""
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from storage_model.errors import CheckCondition
@@ -17,10 +18,11 @@ from target.iscsi.portal_hooks import ConnectionDriver, PortalHooks, TrafficObse
 from target.scsi.fault_hooks import Execute, FaultHooks
 from target.scsi.unit.command_context import CommandContext
 from target.scsi.unit.command_row import CommandRow
-from target.scsi.unit.task import ScsiTask, TaskOutcome
+from target.scsi.unit.task import CopyManagerTask, ScsiTask, TaskOutcome
 from target.volume import Volume
 
 if TYPE_CHECKING:
+    from target.emulator.crash_states.recorder import WriteRecorder
     from target.iscsi.trace_output import Trace
 
 
@@ -30,6 +32,12 @@ class EmulatorFaultHooks(FaultHooks):
     def __init__(self, faults: FaultInjector) -> None:
         super().__init__(faults.active)
         self._faults = faults
+        self.recorder: WriteRecorder | None = None
+
+    def set_recorder(self, recorder: "WriteRecorder | None") -> None:
+        """Pass the hosts' commands through ``recorder``, or end that."""
+        self.recorder = recorder
+        self.active = self._faults.active if recorder is None else [recorder]
 
     @property
     def allows_set_faults(self) -> bool:
@@ -55,7 +63,12 @@ class EmulatorFaultHooks(FaultHooks):
         return make_row_for_reply(self._faults, task, rejection)
 
     def inject(self, context: CommandContext, execute: Execute) -> Awaitable[TaskOutcome] | None:
+        if self.recorder is not None and not isinstance(context.task, CopyManagerTask):  # a part of EXTENDED COPY
+            return self.recorder.run(context, partial(self._start, context, execute))
         return inject_faults(self._faults, context, execute)
+
+    def _start(self, context: CommandContext, execute: Execute) -> Awaitable[TaskOutcome] | TaskOutcome:
+        return inject_faults(self._faults, context, execute) or execute()
 
     def wrap_volume(self, volume: Volume) -> Volume:
         return WriteCache(volume) if self._faults.emulates_write_cache else volume

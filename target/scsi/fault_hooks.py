@@ -16,7 +16,8 @@ Execute = Callable[[], Awaitable[TaskOutcome] | TaskOutcome]
 class FaultHooks:
     """The hooks of an array that cannot have faults. ``target.emulator.hooks`` overrides them.
 
-    ``active`` has the faults that can still fire. The I/O path only tests whether it is empty, which needs no call.
+    ``active`` is empty unless commands must pass :meth:`inject`, as while a fault can still fire. The I/O path only
+    tests that, which needs no call.
     """
 
     def __init__(self, active: Sequence[object] = ()) -> None:
@@ -53,7 +54,7 @@ class FaultHooks:
         raise rejection
 
     def inject(self, context: CommandContext, execute: Execute) -> Awaitable[TaskOutcome] | None:
-        """Return the outcome of an admitted command if a fault hits it, and otherwise None."""
+        """Return the outcome of an admitted command if a fault hits it or a test records it, and otherwise None."""
         return None
 
     def wrap_volume(self, volume: Volume) -> Volume:

@@ -5,7 +5,7 @@ import sys
 import warnings
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AbstractContextManager, AsyncExitStack, ExitStack
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -31,6 +31,7 @@ from target.emulator.faults.syntax import parse_fault
 from target.iscsi.request_history import MAX_RECORDS, RequestRecord
 from target.iscsi.trace_output import Trace
 from target.testing.addresses import publishing
+from target.testing.crash_states import WriteLog, recording_writes
 from target.testing.faults import InjectedFault, Option, UnusedFaultWarning, format_fault
 
 _HOST_PREFIX = "iqn.2026-11.org.pairvol:"
@@ -379,6 +380,13 @@ class IscsiArray:
         Raises UserError if a volume is replicated.
         """
         self.thread.run(self._testbed.restart())
+
+    def record_writes(self) -> AbstractContextManager[WriteLog]:
+        """Record the changes to all volumes during a ``with`` block, for :meth:`WriteLog.crash_states`.
+
+        The present data counts as durable. Raises UserError for a replicated volume, and VolumeError if a store fails.
+        """
+        return recording_writes(self.thread, self._testbed)
 
     def snapshot(self) -> "Snapshot":
         """Take a snapshot of all volumes at one instant. It has every completed write, whether flushed or not.

@@ -10,6 +10,7 @@ import secrets
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
@@ -31,6 +32,9 @@ from target.iscsi.request_history import RequestHistory
 from target.iscsi.trace_output import Trace
 from target.iscsi.transport import PortalConnection
 from target.snapshots.rollback import SnapshotRollback
+
+if TYPE_CHECKING:
+    from target.emulator.crash_states.recorder import WriteRecorder
 
 log = logging.getLogger("pairvol.faults")
 
@@ -176,6 +180,28 @@ class Testbed:
             await self.wait_state_lost()
             self._power_on()
 
+    async def start_recording(self) -> "WriteRecorder":
+        """Record the changes to all volumes until :meth:`stop_recording`. Also raises VolumeError and OSError."""
+        from target.emulator.crash_states.recorder import WriteRecorder  # only a test needs it
+
+        self.check_running()
+        self._check_standalone("a power cut")
+        async with self.operation_lock:
+            if self.scsi_hooks.recorder is not None:
+                raise UserError("the array is already recording its writes", fix="use mark() to divide a workload")
+            await self.wait_state_lost()
+            self._add_write_caches()
+            recorder = WriteRecorder(list(self.array.volumes.values()))
+            await recorder.start()
+            self.scsi_hooks.set_recorder(recorder)
+            return recorder
+
+    async def stop_recording(self) -> None:
+        recorder = self.scsi_hooks.recorder
+        assert recorder is not None
+        await recorder.stop(list(self.array.volumes.values()))
+        self.scsi_hooks.set_recorder(None)
+
     async def take_snapshot(self) -> int:
         """Take a snapshot of all volumes, including the writes in the emulated cache, and return its number."""
         self._check_standalone("a snapshot")
@@ -190,6 +216,8 @@ class Testbed:
     async def restore_snapshot(self, number: int) -> None:
         """Restart the array with the data of a snapshot."""
         self._check_standalone("a restore")
+        if self.scsi_hooks.recorder is not None:
+            raise UserError("a restore cannot be recorded", fix="restore the snapshot before record_writes()")
         async with self.operation_lock:
             self._check_snapshot(number)
             self._begin_outage("simulated restart", loses_cache=False)

@@ -40,6 +40,7 @@ from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunc
 from target.emulator.checks.results import SessionRecord, Violation
 from target.iscsi.request_history import RequestRecord
 from target.testing.array import IscsiArray, Port, Snapshot, VolumeData
+from target.testing.crash_states import CrashState, RecordedWrite, WriteLog
 from target.testing.faults import InjectedFault, UnusedFaultWarning
 from target.testing.linux.host import CommandFailed, LinuxHost
 from target.testing.linux.network import LinuxHostFactory, LinuxNetwork
@@ -64,6 +65,7 @@ __all__ = [
     "CheckCondition",
     "CommandFailed",
     "CommandTimeout",
+    "CrashState",
     "DataOutPdu",
     "Designator",
     "DesignatorType",
@@ -101,6 +103,7 @@ __all__ = [
     "PrInAction",
     "PrOutAction",
     "Provisioning",
+    "RecordedWrite",
     "Refusal",
     "Release6",
     "Release10",
@@ -131,6 +134,7 @@ __all__ = [
     "VolumeData",
     "VpdPage",
     "Witness",
+    "WriteLog",
     "running_witness",
     "start_array",
 ]

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Literal, Protocol, Unpack
 
 from target.testing.array import IscsiArray
+from target.testing.crash_states import CrashState
 from target.testing.sites import ActiveActivePair, ArrayPair, TwoSitesOptions
 
 
@@ -13,7 +14,7 @@ class ArrayFactory(Protocol):
 
     def __call__(
         self,
-        volumes: str | Sequence[str] = ...,
+        volumes: str | Sequence[str] | CrashState = ...,
         access: str | Sequence[str] = ...,
         *,
         ports: int = ...,

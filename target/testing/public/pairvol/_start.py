@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from inspect import getfullargspec
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -16,12 +17,13 @@ from target.command_line.array_options import parse_array_arguments
 from target.configuration.options import describe_setting, list_volume_settings
 from target.configuration.portals import MAX_PORTAL_GROUPS
 from target.testing.array import IscsiArray, explain_unknown_argument
+from target.testing.crash_states import CrashState
 
 DEFAULT_VOLUMES = ("64MiB",)
 
 
 def start_array(
-    volumes: str | Sequence[str] = DEFAULT_VOLUMES,
+    volumes: str | Sequence[str] | CrashState = DEFAULT_VOLUMES,
     access: str | Sequence[str] = (),
     *,
     ports: int = 1,
@@ -36,7 +38,7 @@ def start_array(
     """Start an array on free TCP ports. The caller must close it. Raises UserError.
 
     - ``volumes``: one ``--volume`` value such as ``"1GiB,block=4096"``, or a list of them. LUNs are numbered from 0,
-      unless a value has ``lun=N``.
+      unless a value has ``lun=N``. A :class:`CrashState` stands for volumes in memory that have its data.
     - ``access``: one ``--access`` value such as ``"read-only"``, or a list of them.
     - ``ports``, ``address``: the number of target ports, and the IP address at which they listen.
     - ``chap``: ``(user, secret)``, or ``(user, secret, target user, target secret)`` for mutual CHAP.
@@ -52,7 +54,8 @@ def start_array(
     credentials = None if chap is None else make_credentials(chap)
 
     arguments = [f"--portal={format_address((address, 0))},{number}" for number in range(1, ports + 1)]
-    arguments += [f"--volume={volume}" for volume in _as_list(volumes)]
+    values = volumes.list_volume_options() if isinstance(volumes, CrashState) else _as_list(volumes)
+    arguments += [f"--volume={value}" for value in values]
     arguments += [f"--login={key}={_format_login_value(value)}" for key, value in (login or {}).items()]
     arguments.append("--allow-faults")
     if iqn:
@@ -67,6 +70,9 @@ def start_array(
         arguments += [f"--access={rule}{chap_settings}" for rule in rules]
 
         source = ConfigSource.from_options(parse_array_arguments(arguments))
+        if isinstance(volumes, CrashState):
+            apply_options = source.override
+            source = replace(source, override=lambda config: volumes.add_data(apply_options(config)))
         array = IscsiArray(source, record=record, chap=chap)
         array.call_on_close(files.pop_all().close)  # the reload of add_volume reads the secrets again
         return array
