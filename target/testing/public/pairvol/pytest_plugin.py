@@ -1,6 +1,7 @@
 """The fixtures, and the report of a failed test. [IO]
 
-pytest loads this module in every run, so it imports pairvol only when a fixture is used.
+pytest loads this module in every run, so it imports pairvol only when a fixture is used. It must also load
+under pytest 6, which has neither ``Stash`` nor ``specname``.
 """
 
 from __future__ import annotations
@@ -45,8 +46,8 @@ class _Recording:
     text: str = ""
 
 
-_RECORDING = pytest.StashKey[_Recording]()
-"""Set only while a test runs that uses one of the fixtures."""
+_RECORDINGS: dict[pytest.Config, _Recording] = {}
+"""A session has an entry only while a test runs that uses one of the fixtures."""
 
 
 def _import_api() -> ModuleType:
@@ -56,18 +57,27 @@ def _import_api() -> ModuleType:
         raise pytest.fail.Exception(f"pairvol: {error}", pytrace=False) from None
 
 
-@pytest.hookimpl(specname="pytest_runtest_makereport")
-def pytest_shorten_traceback(item: pytest.Item, call: pytest.CallInfo[None]) -> None:
-    """End the traceback of a SCSI or session error at the test's line. A wrapper would not see unittest's errors."""
-    if _RECORDING in item.config.stash and call.excinfo is not None and not item.config.getoption("fulltrace", False):
-        import_module("target.testing.tracebacks").end_at_test(call.excinfo.value)
+class _ErrorEditor:
+    """A plugin that edits a test's error before pytest formats it. A wrapper would not see unittest's errors."""
+
+    def pytest_runtest_makereport(self, item: pytest.Item, call: pytest.CallInfo[None]) -> None:
+        """End the traceback of a SCSI or session error at the test's line, and name the crash state in use."""
+        error = None if call.excinfo is None else call.excinfo.value
+        if error is not None and item.config in _RECORDINGS and not item.config.getoption("fulltrace", False):
+            import_module("target.testing.tracebacks").end_at_test(error)
+        if (crash_states := sys.modules.get("target.testing.crash_states")) is not None:
+            crash_states.note_state_in_use(error)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(_ErrorEditor())
 
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, None]:
     """Give a failed test its commands and events, in place of the log sections that would only repeat them."""
     outcome = yield
-    recording = item.config.stash.get(_RECORDING, None)
+    recording = _RECORDINGS.get(item.config)
     if recording is None:
         return
 
@@ -84,12 +94,12 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
         result.sections.append((_SECTION, recording.text))
 
     if call.when == "teardown":
-        del item.config.stash[_RECORDING]
+        del _RECORDINGS[item.config]
 
 
 def pytest_assertrepr_compare(config: pytest.Config, op: str, left: object, right: object) -> list[str] | None:
     """Show a sense code by name and number. pytest would show a diff of its number with the expected name."""
-    if _RECORDING not in config.stash:
+    if config not in _RECORDINGS:
         return None
     sense_type = import_module("storage_model.standards.scsi_sense").SenseFields
     return [f"{left!r} {op} {right!r}"] if isinstance(left, sense_type) or isinstance(right, sense_type) else None
@@ -108,7 +118,7 @@ def pairvol_report(request: pytest.FixtureRequest) -> Iterator[Report]:
         make_directory = partial(tempfile.mkdtemp, prefix="pairvol")
 
     with closing(_import_api().Report(is_log_wanted="caplog" in request.fixturenames)) as report:
-        request.config.stash[_RECORDING] = _Recording(report, make_directory)
+        _RECORDINGS[request.config] = _Recording(report, make_directory)
         yield report
 
 
