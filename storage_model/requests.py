@@ -11,12 +11,13 @@ from storage_model.errors import UserError, did_you_mean
 from storage_model.pair.states import REFUSALS_BY_SENSE
 from storage_model.protocol.pair_cdb import PairIn, PairOut
 from storage_model.standards import scsi_cdb
+from storage_model.standards.named_code import NamedCode
+from storage_model.standards.named_code import normalise_words as normalise_words
 from storage_model.standards.scsi_cdb import OperationCode, decode_block_cdb
 from storage_model.standards.scsi_copy import ExtendedCopy, ReceiveCopyResults
 from storage_model.standards.scsi_sanitize import Sanitize
 from storage_model.standards.scsi_sense import Sense
 from storage_model.standards.scsi_sense_codes import format_sense
-from storage_model.standards.scsi_sense_codes import normalise_words as normalise_words
 from storage_model.standards.scsi_task import TaskFunction
 
 
@@ -29,7 +30,7 @@ class RequestKind(Enum):
     LOGOUT = "logout"
 
 
-class ImplicitStatus(IntEnum):
+class ImplicitStatus(NamedCode):
     """The status that the request history gives a NOP or a Text Request, whose PDUs have no status field."""
 
     PROCESSED = 0

@@ -3,6 +3,8 @@
 from enum import IntEnum
 from typing import Final
 
+from storage_model.standards.named_code import NamedCode
+
 RESERVED_TAG: Final = 0xFFFFFFFF
 BHS_LENGTH: Final = 48
 NO_LUN = bytes(8)
@@ -31,7 +33,7 @@ class Opcode(IntEnum):
     REJECT = 0x3F
 
 
-class RejectReason(IntEnum):
+class RejectReason(NamedCode):
     """The Reason field of a Reject PDU (RFC 7143 §11.17.1)."""
 
     DATA_DIGEST_ERROR = 0x02
@@ -47,7 +49,7 @@ class RejectReason(IntEnum):
     WAITING_FOR_LOGOUT = 0x0C
 
 
-class LoginStatus(IntEnum):
+class LoginStatus(NamedCode):
     """Status-Class << 8 | Status-Detail (RFC 7143 §11.13.5)."""
 
     SUCCESS = 0x0000
@@ -88,7 +90,7 @@ class LogoutReason(IntEnum):
     RECOVERY = 2
 
 
-class LogoutResponse(IntEnum):
+class LogoutResponse(NamedCode):
     """The Response field of a Logout Response (RFC 7143 §11.15.1)."""
 
     SUCCESS = 0

@@ -6,9 +6,11 @@ ASC and ASCQ are handled as one 16-bit number with the ASC in the high byte. The
 
 from dataclasses import replace
 from struct import Struct
+from typing import SupportsIndex
 
 from storage_model.errors import CheckCondition, UserError, did_you_mean
 from storage_model.formats import FrozenStruct
+from storage_model.standards.named_code import normalise_words
 from storage_model.standards.scsi_sense_codes import AscAscq as AscAscq
 from storage_model.standards.scsi_sense_codes import SenseKey as SenseKey
 from storage_model.standards.scsi_sense_codes import format_sense as format_sense
@@ -20,6 +22,7 @@ DESCRIPTOR_CURRENT = 0x72
 FIXED_LENGTH = 18
 
 _MAX_SENSE_BYTES = 252
+_SENSE_KEYS = {int(key): key for key in SenseKey}
 _INFORMATION_DESCRIPTOR = 0x00
 _COMMAND_SPECIFIC_DESCRIPTOR = 0x01
 _SENSE_KEY_SPECIFIC_DESCRIPTOR = 0x02
@@ -106,7 +109,7 @@ class SenseFields:
 
     The object equals its code by number or by name, and each part of that code:
     ``"2/04/0B"``, ``"NOT READY, standby"``, ``"standby"``, ``"NOT READY"`` and ``SenseKey.NOT_READY``. The comparison
-    with an unknown name raises UserError, because ``!=`` would always be true.
+    with an unknown name, a plain number or CHECK CONDITION raises UserError, because ``!=`` would always be true.
     """
 
     raw: bytes
@@ -117,7 +120,7 @@ class SenseFields:
 
     def _set_fields(self, raw: bytes, data: SenseData) -> None:
         self.raw = bytes(raw)
-        self.key = data.sense_key
+        self.key = _SENSE_KEYS.get(data.sense_key, data.sense_key)
         self.asc = data.asc
         self.ascq = data.ascq
         self.information = data.information
@@ -150,6 +153,11 @@ class SenseFields:
                 return self._has_code(other)
             case bytes() | bytearray():
                 return self.raw == other
+            case ScsiStatus():
+                return self._has_code(other.name)
+            case int() | tuple() | list():
+                fix = "give a name, a code such as '5/24/00', or compare .key, .asc or .ascq"
+                raise UserError(f"{other!r} is not a sense code", fix=fix)
         return NotImplemented
 
     def __ne__(self, other: object) -> bool:
@@ -169,6 +177,9 @@ class SenseFields:
 
 def _reject_unknown_name(text: str) -> None:
     """Raise UserError, unless ``text`` is a status, or one word like the "ok" that a script has for a missing code."""
+    if normalise_words(text) == normalise_words(ScsiStatus.CHECK_CONDITION.name):
+        raise UserError("CHECK CONDITION is a status, and not a sense code", fix="compare it with .status")
+
     names = list_sense_names()
     is_status = text.replace(" ", "_") in ScsiStatus.__members__
     is_word = not text or (text.isalpha() and not did_you_mean(text, filter(str.isalpha, names)))
@@ -190,6 +201,16 @@ class Sense(SenseFields, str):
         sense = super().__new__(cls, f"{data.sense_key:X}/{data.asc:02X}/{data.ascq:02X}")
         sense._set_fields(raw, data)
         return sense
+
+    def __contains__(self, part: object) -> bool:
+        """Search the name too, and not only the number."""
+        if isinstance(part, str) and part.lower() in self.description.lower():
+            return True
+        return isinstance(part, str) and parse_sense_code(part) is not None and self._has_code(part)
+
+    def startswith(self, prefix: str | tuple[str, ...], *bounds: SupportsIndex | None) -> bool:
+        """Test the beginning of the number, and that of the name."""
+        return str(self).startswith(prefix, *bounds) or self.description.startswith(prefix, *bounds)
 
     def __getnewargs__(self) -> tuple[bytes]:  # type: ignore[override]  # copy and pickle pass this to __new__
         return (self.raw,)

@@ -5,8 +5,10 @@ from enum import IntEnum
 from functools import cache
 from typing import NamedTuple
 
+from storage_model.standards.named_code import NamedCode, normalise_words
 
-class SenseKey(IntEnum):
+
+class SenseKey(NamedCode):
     """The SENSE KEY field (SPC-4 table 46)."""
 
     NO_SENSE = 0x0
@@ -44,6 +46,8 @@ class AscAscq(IntEnum):
     LOGICAL_UNIT_NOT_READY_SANITIZE_IN_PROGRESS = 0x041B
     UNREACHABLE_COPY_TARGET = 0x0804
     WRITE_ERROR = 0x0C00
+    WRITE_ERROR_UNEXPECTED_UNSOLICITED_DATA = 0x0C0C
+    WRITE_ERROR_NOT_ENOUGH_UNSOLICITED_DATA = 0x0C0D
     THIRD_PARTY_DEVICE_FAILURE = 0x0D01
     COPY_TARGET_DEVICE_NOT_REACHABLE = 0x0D02
     INCORRECT_COPY_TARGET_DEVICE_TYPE = 0x0D03
@@ -95,6 +99,7 @@ class AscAscq(IntEnum):
     REPORTED_LUNS_DATA_HAS_CHANGED = 0x3F0E
     ECHO_BUFFER_OVERWRITTEN = 0x3F0F
     INTERNAL_TARGET_FAILURE = 0x4400
+    PROTOCOL_SERVICE_CRC_ERROR = 0x4705
     INVALID_MESSAGE_ERROR = 0x4900
     OVERLAPPED_COMMANDS_ATTEMPTED = 0x4E00
     MEDIUM_REMOVAL_PREVENTED = 0x5302
@@ -124,6 +129,10 @@ _CODE_NAMES = {int(code): code.name.replace("_", " ").lower().replace("cdb", "CD
     AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_STANDBY_STATE: "standby",
     AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_UNAVAILABLE_STATE: "unavailable",
     AscAscq.I_T_NEXUS_LOSS_OCCURRED: "I_T nexus loss occurred",
+    # The names of RFC 7143 §11.4.7.2
+    AscAscq.WRITE_ERROR_UNEXPECTED_UNSOLICITED_DATA: "unexpected unsolicited data",
+    AscAscq.WRITE_ERROR_NOT_ENOUGH_UNSOLICITED_DATA: "incorrect amount of data",
+    AscAscq.PROTOCOL_SERVICE_CRC_ERROR: "protocol service CRC error",
 }
 
 
@@ -167,8 +176,3 @@ def _index_names() -> dict[str, SenseCode]:
         for code_name, code in (codes | {"": None}).items()
         if key_name or code_name
     }
-
-
-def normalise_words(name: str) -> str:
-    """Reduce a name to its upper-case letters and digits, so that ``read_10`` equals ``READ(10)``."""
-    return re.sub("[^A-Z0-9]", "", name.upper())

@@ -6,8 +6,10 @@ from enum import IntEnum
 
 import construct as c
 
+from storage_model.standards.named_code import NamedCode
 
-class AccessState(IntEnum):
+
+class AccessState(NamedCode):
     """ASYMMETRIC ACCESS STATE (SPC-4 5.15.2.4, tables 311 and 351)."""
 
     ACTIVE_OPTIMIZED = 0x0

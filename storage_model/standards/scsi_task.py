@@ -1,6 +1,24 @@
 """SCSI status codes, task attributes and task management functions, as numbered by SAM-5 and iSCSI."""
 
+import sys
 from enum import IntEnum
+
+from storage_model.errors import UserError
+from storage_model.standards.named_code import NamedCode
+from storage_model.standards.scsi_sense_codes import parse_sense_code
+
+_NUMERIC_USERS = ("target", "initiator_shim", "storage_model", "construct")
+"""The packages for which a result is a plain number. A guard for tests must never end a host's session."""
+
+
+class _Result(NamedCode):
+    """A code whose success is 0. A test's truth test raises UserError, because ``assert`` would pass for a failure."""
+
+    def __bool__(self) -> bool:
+        if sys._getframe(1).f_globals.get("__name__", "").partition(".")[0] in _NUMERIC_USERS:
+            return int(self) != 0
+        success = type(self)(0).name
+        raise UserError(f"a {type(self).__name__} is neither true nor false", fix=f"compare it with {success!r}")
 
 
 class TaskAttribute(IntEnum):
@@ -13,7 +31,7 @@ class TaskAttribute(IntEnum):
     ACA = 4
 
 
-class ScsiStatus(IntEnum):
+class ScsiStatus(_Result):
     """The status of a completed command (SAM-5 5.3.1)."""
 
     GOOD = 0x00
@@ -24,6 +42,13 @@ class ScsiStatus(IntEnum):
     TASK_SET_FULL = 0x28
     ACA_ACTIVE = 0x30
     TASK_ABORTED = 0x40
+
+    def _has_name(self, text: str) -> bool:
+        if parse_sense_code(text) is None:
+            return super()._has_name(text)
+        if self is ScsiStatus.CHECK_CONDITION:
+            raise UserError(f"{text!r} is a sense code, and not a status", fix="compare it with .sense")
+        return False
 
 
 class TaskFunction(IntEnum):
@@ -39,7 +64,7 @@ class TaskFunction(IntEnum):
     TASK_REASSIGN = 8
 
 
-class TaskFunctionResponse(IntEnum):
+class TaskFunctionResponse(_Result):
     """The Response field of a Task Management Function Response (RFC 7143 §11.6.1)."""
 
     COMPLETE = 0

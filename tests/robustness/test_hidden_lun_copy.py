@@ -83,4 +83,4 @@ async def test_pair_control_of_a_hidden_unit_is_rejected(bench: CopyBench, actio
     outcome = await bench.run(f"{opcode} {action:02x}", bytes(512), MASKED, HIDDEN)
     assert str(sense(outcome)) == "5h 25h/00h"
     seen = await bench.run(f"{opcode} {action:02x}", bytes(512), MASKED, 0)
-    assert not seen.status or str(sense(seen)) != "5h 25h/00h", "control: a visible LUN is supported"
+    assert seen.status == 0 or str(sense(seen)) != "5h 25h/00h", "control: a visible LUN is supported"

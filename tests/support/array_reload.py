@@ -47,7 +47,7 @@ class Served:
     async def sense(self, lun: int, cdb: bytes = bytes(6)) -> str:
         """Execute ``cdb`` and return the sense key and ASC/ASCQ in hex, or an empty string for GOOD."""
         outcome = await self.session.execute(lun, cdb, data_in_length=512 if cdb[0] else 0)
-        return f"{outcome.sense[2]:x} {outcome.sense[12:14].hex()}" if outcome.status else ""
+        return f"{outcome.sense[2]:x} {outcome.sense[12:14].hex()}" if outcome.status != 0 else ""
 
     async def capacity(self, lun: int) -> int:
         outcome = await self.session.execute(lun, READ_CAPACITY_10, data_in_length=8)

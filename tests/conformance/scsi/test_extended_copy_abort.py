@@ -85,7 +85,7 @@ async def test_an_ordered_copy_does_not_wait_for_itself():
     task = bench.task(bench.request(segment(0, 0, 4096, 0, 4096)))
     task.attribute = TaskAttribute.ORDERED
     async with asyncio.timeout(5):
-        assert not (await bench.server.execute(task)).status
+        assert (await bench.server.execute(task)).status == 0
 
 
 async def test_an_ordered_command_waits_for_the_copy(slow):
@@ -97,8 +97,8 @@ async def test_an_ordered_command_waits_for_the_copy(slow):
     await asyncio.sleep(0)
     assert not waiting.done()
     volume.release()
-    assert not (await running).status
-    assert not (await waiting).status
+    assert (await running).status == 0
+    assert (await waiting).status == 0
 
 
 @pytest.mark.parametrize("gone", [0, 1], ids=["the addressed LU", "the destination"])

@@ -19,9 +19,9 @@ FROM_1 = segment(1, 0, 8)
 async def reserve_persistently(bench, lun, kind, nexus=NEXUS_B):
     key = bytes(7) + b"\x0b"
     keys = bytes(8) + bytes(7) + b"\x0b" + bytes(8)
-    assert not (await bench.run("5f 00 00 0000 00000018", keys, nexus, lun)).status
+    assert (await bench.run("5f 00 00 0000 00000018", keys, nexus, lun)).status == 0
     outcome = await bench.run(f"5f 01 {kind:02x} 0000 00000018", key + bytes(16), nexus, lun)
-    assert not outcome.status
+    assert outcome.status == 0
 
 
 async def copy_error(bench, one_segment):

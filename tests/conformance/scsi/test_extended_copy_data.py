@@ -74,7 +74,7 @@ async def test_cscd_id_ffff_refers_to_the_addressed_lu():
 
 async def test_no_parameter_list_is_no_error():
     outcome = await CopyBench().copy(b"")
-    assert not outcome.status and not outcome.sense
+    assert outcome.status == 0 and not outcome.sense
 
 
 async def test_no_segments_and_no_blocks_are_no_error():
@@ -91,5 +91,5 @@ async def test_naa_designator_identifies_the_lu():
     value = next(one.value for one in designators if one.designator_type == DesignatorType.NAA)
     named = bench.cscd(1, designator=Designator(DesignatorType.NAA, value))
     request = CopyRequest([bench.cscd(0), named], [segment(0, 1, 1)])
-    assert not (await bench.copy(encode_copy_request(request))).status
+    assert (await bench.copy(encode_copy_request(request))).status == 0
     assert (await bench.content(1))[:512] == PATTERN[:512]

@@ -48,7 +48,7 @@ async def test_initialization_pattern_is_repeated_in_every_block(unit, long):
 
 
 async def test_immed_returns_at_once_and_request_sense_reports_progress(unit):
-    assert not (await unit.bench.run("04 10", parameters(IP | IMMED, b"x"))).status
+    assert (await unit.bench.run("04 10", parameters(IP | IMMED, b"x"))).status == 0
     await unit.at_step()
     unit.steps.allow(1)
     while not unit.lu.operation.build_sense().progress:

@@ -28,7 +28,7 @@ async def receive_results(bench, action, list_id=7, nexus=NEXUS_A):
 
 async def good(bench, action, list_id=7):
     outcome = await receive_results(bench, action, list_id)
-    assert not outcome.status, outcome
+    assert outcome.status == 0, outcome
     return bytes(outcome.data_in)
 
 
@@ -53,9 +53,9 @@ async def test_status_of_running_copy_reports_progress():
     assert await is_unknown(bench, FAILURE) and await is_unknown(bench, DATA)
     again = sense(await bench.copy(bench.request(segment(0, 2, 8))))
     assert str(again) == "5h 00h/16h", "OPERATION IN PROGRESS: duplicate list identifier"
-    assert not (await bench.copy(bench.request(segment(0, 2, 8)), NEXUS_B)).status, "list identifiers are per nexus"
+    assert (await bench.copy(bench.request(segment(0, 2, 8)), NEXUS_B)).status == 0, "list identifiers are per nexus"
     volume.release()
-    assert not (await running).status
+    assert (await running).status == 0
 
 
 async def test_failure_details_are_returned_once():
@@ -95,7 +95,7 @@ async def test_unknown_list_identifier_is_rejected(action):
 @pytest.mark.parametrize(("usage", "list_id"), [(ListIdUsage.DISCARD, 7), (ListIdUsage.NO_LIST_ID, 0)])
 async def test_results_are_not_held_unless_requested(usage, list_id):
     bench = await CopyBench().fill()
-    assert not (await bench.copy(bench.request(segment(0, 1, 4), usage=usage, list_id=list_id))).status
+    assert (await bench.copy(bench.request(segment(0, 1, 4), usage=usage, list_id=list_id))).status == 0
     assert await is_unknown(bench, STATUS, list_id)
 
 
@@ -116,7 +116,7 @@ async def test_operating_parameters_report_the_limits():
     fields = struct.unpack(">IB3xHHIIIII2xHBBBB3xB", data[:44])
     assert fields == (42, 1, 64, 64, 64 * 60, 256 << 20, 0, 0, 0, 16, 16, 9, 0, 0, 2)
     assert data[44:] == b"\x02\xe4"
-    assert not (await CopyBench().run(cdb(PARAMETERS, list_id=9))).status, "the list identifier is ignored"
+    assert (await CopyBench().run(cdb(PARAMETERS, list_id=9))).status == 0, "the list identifier is ignored"
     assert len((await CopyBench().run(cdb(PARAMETERS, length=7))).data_in) == 7
 
 
@@ -129,7 +129,7 @@ async def test_copy_over_the_concurrency_limit_returns_busy():
     assert (await bench.copy(lists[-1])).status is ScsiStatus.BUSY
     volume.release()
     assert {(await one).status for one in running} == {ScsiStatus.GOOD}
-    assert not (await bench.copy(lists[-1])).status
+    assert (await bench.copy(lists[-1])).status == 0
 
 
 async def test_oldest_results_are_evicted_at_the_retention_limit():
@@ -137,10 +137,10 @@ async def test_oldest_results_are_evicted_at_the_retention_limit():
     nexuses = [NEXUS_A, NEXUS_B]
     for number in range(MAX_RETAINED_COPIES + 10):
         request = bench.request(segment(0, 1, 1), list_id=number % 256)
-        assert not (await bench.copy(request, nexuses[number // 256])).status
+        assert (await bench.copy(request, nexuses[number // 256])).status == 0
     assert len(bench.units[0].copies._by_list_id) == MAX_RETAINED_COPIES
     assert await is_unknown(bench, STATUS, list_id=0), "the oldest result is evicted"
-    assert not (await receive_results(bench, STATUS, 5, NEXUS_B)).status
+    assert (await receive_results(bench, STATUS, 5, NEXUS_B)).status == 0
 
 
 async def test_failure_details_follow_d_sense():

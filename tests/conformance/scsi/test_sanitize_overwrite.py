@@ -36,7 +36,7 @@ async def test_invert_alternates_the_pattern_between_passes(unit, passes, invert
 
     disk.on_call = note_pass
     unit.steps.allow(passes * STEPS)
-    assert not (await unit.overwrite(Overwrite(b"\x0f", passes, invert), immed=False)).status
+    assert (await unit.overwrite(Overwrite(b"\x0f", passes, invert), immed=False)).status == 0
     assert written == wanted
     assert await unit.content() == b"\x0f" * SIZE
 
