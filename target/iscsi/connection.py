@@ -39,6 +39,7 @@ from storage_model.volume import Buffer
 from target.iscsi.access import AccessControl
 from target.iscsi.command_batch import BatchCallbacks, CommandBatch
 from target.iscsi.events import (
+    CommandTracer,
     ConnectionEnded,
     Limits,
     LoginCompleted,
@@ -148,6 +149,7 @@ class Connection:
         self.current_command: OutstandingCommand | None = None
         """The command that :meth:`run_commands` is starting right now, which may block on disk I/O."""
         self.request_filter: RequestFilter | None = None
+        self._tracer: CommandTracer | None = None
         self._login_itt: int | None = None  # of the first Login Request, until the login has ended
         self._text: TextPhase | None = None
         self._task_management = TaskManagementRequests(self._window, self._limits.task_management_requests)
@@ -308,6 +310,8 @@ class Connection:
             self._login.close()
             if self._tasks is not None:
                 self._tasks.close()
+                if self._tracer is not None:
+                    self._tracer.close(reason)
 
             self._report_login_status()
             if self.request_filter is not None:
@@ -491,6 +495,11 @@ class Connection:
             digests = parameters.header_digest, parameters.data_digest
             self.fast_path = DigestFastPath(fast_path, *digests) if any(digests) else fast_path
 
+    def trace_commands(self, tracer: CommandTracer) -> None:
+        """Report each SCSI command of a normal session to ``tracer``, which replaces :meth:`open_fast_path`."""
+        assert self._tasks is not None
+        self._tracer = self._tasks.tracer = tracer
+
     def reject_login(self, status: int, reason: str) -> None:
         """Fail a fully negotiated login with ``status`` (a LoginStatus) and end the connection."""
         if self.phase is Phase.ESTABLISHING:
@@ -501,12 +510,12 @@ class Connection:
         assert self._tasks is not None
         sent = command.task.find_abort_outcome(outcome) if command.task.is_aborted else outcome
         if sent is None or self.phase is not _FULL_FEATURE:
-            self._tasks.drop(command)
+            self._tasks.drop(command, "" if self.phase is _FULL_FEATURE else "the initiator has logged out")
         elif type(sent) is InjectedOutcome:
             with self._outgoing.falsifying(sent.bad_digest):
                 self._tasks.complete(command, sent)
         elif sent.status is OUTCOME_UNKNOWN and sent.is_unknown:  # the first test saves a call
-            self._tasks.drop(command)
+            self._tasks.drop(command, "a failure of replication has left its outcome unknown")
             reason = f"LUN {command.lun}: a failure of replication has left the outcome of a command unknown"
             self.drop(reason, AsyncEvent.ALL_CONNECTIONS_DROPPED)
         else:
@@ -569,6 +578,9 @@ class Connection:
         After the login, immediate PDUs and those without a CmdSN are delivered at once, and the others in CmdSN order.
         PDUs that follow a logout are ignored.
         """
+        if self._tracer is not None and raw.opcode == _SCSI_COMMAND:
+            self._tracer.on_arrived(raw)
+
         # The first branch is a shortcut for the next SCSI Command in order, and equivalent to the last branch.
         if (
             raw.bhs[0] == _SCSI_COMMAND
@@ -588,18 +600,26 @@ class Connection:
         elif self.phase is Phase.ESTABLISHING:
             raise RemoteProtocolError("PDU received before the final Login Response", RejectReason.PROTOCOL_ERROR)
         elif self.phase is not Phase.FULL_FEATURE:
-            return
+            self._trace_discard(raw, "it follows the end of the session")
         elif raw.data_digest_failed:
             self._on_data_digest_error(raw)
         elif raw.immediate or raw.opcode not in _CMD_SN_OPCODES:
             self._deliver(raw)
         else:
             cmd_sn = int.from_bytes(raw.bhs[24:28])
-            for ready in self._window.receive(cmd_sn, raw):
+            in_order = self._window.receive(cmd_sn, raw)
+            if not in_order and self._window.get_waiting(cmd_sn) is not raw:
+                first, last = self._cmd_sn_window
+                self._trace_discard(raw, f"CmdSN {cmd_sn} is a duplicate or outside the window, {first} to {last}")
+            for ready in in_order:
                 self._deliver(ready)
             # Discovery needs no secret, so it must not store requests, and then have them all processed at once.
             if self._login.is_discovery and not self._window.can_accept_next:
                 raise RemoteProtocolError("gap in the CmdSN of a discovery session", RejectReason.PROTOCOL_ERROR)
+
+    def _trace_discard(self, raw: RawPdu, reason: str) -> None:
+        if self._tracer is not None:
+            self._tracer.on_ended(raw.bhs, None, cause=f"ignored, because {reason}")
 
     def _receive_login(self, raw: RawPdu, refusal: RemoteProtocolError | None) -> None:
         event = self._login_phase.receive(raw, refusal)
@@ -644,6 +664,8 @@ class Connection:
 
     def _reject(self, raw: RawPdu, error: RemoteProtocolError) -> None:
         self._report_response(raw.itt, None)
+        if self._tracer is not None and raw.opcode == _SCSI_COMMAND:
+            self._tracer.on_ended(raw.bhs, RejectReason(error.reason), cause=f"Reject: {error}")
         if raw.opcode == Opcode.TEXT_REQUEST and not raw.immediate and not raw.data_digest_failed:
             self._window.reject(int.from_bytes(raw.bhs[24:28]))
         self._events.append(PduRejected(raw.opcode, error.reason, str(error)))
@@ -711,7 +733,11 @@ class Connection:
     def _on_task_management(self, raw: RawPdu) -> None:
         pdu = TaskManagementRequestPdu.decode(raw.bhs, b"", b"")
         tasks = self._require_normal_session()
+        waiting = self._window.get_waiting(pdu.ref_cmd_sn)
         result = self._task_management.receive(pdu, tasks, self._deliver)
+        if self._tracer is not None and waiting is not None and self._window.get_waiting(pdu.ref_cmd_sn) is None:
+            self._tracer.on_ended(waiting.bhs, None)
+
         if isinstance(result, TaskFunctionResponse):
             self.complete_task_management(pdu.itt, result)
         else:

@@ -149,6 +149,30 @@ class RequestFilter(Protocol):
         ...
 
 
+class CommandTracer(Protocol):
+    """An observer of each SCSI Command PDU of a session, from its arrival to its end.
+
+    ``bhs`` is the very object that the PDU has arrived with. A faulty initiator can send equal headers or tags.
+    """
+
+    def on_arrived(self, raw: RawPdu) -> None: ...
+
+    def on_accepted(self, bhs: bytes, task: ScsiTask, *, needs_data: bool) -> None:
+        """Note that the command has passed the CmdSN window."""
+        ...
+
+    def on_ended(self, bhs: bytes, status: IntEnum | None, sense: bytes = b"", cause: str = "") -> None:
+        """Note the status that is sent, if any. ``cause`` is the iSCSI layer's reason for it.
+
+        Without a status and a cause, the command is aborted. A PDU that is not a command is ignored.
+        """
+        ...
+
+    def close(self, reason: str) -> None:
+        """End all commands, because the connection has ended."""
+        ...
+
+
 @dataclass(frozen=True, slots=True)
 class TaskManagementReceived:
     """A task management request. Execute it, then call ``Connection.complete_task_management``."""

@@ -42,7 +42,7 @@ from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, enc
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute
 from storage_model.standards.serial_number import serial_lt
 from storage_model.volume import Buffer
-from target.iscsi.events import Limits
+from target.iscsi.events import CommandTracer, Limits
 from target.iscsi.outgoing import SendQueue
 from target.iscsi.session import SessionParameters
 from target.iscsi.write_transfer import WriteTransfer
@@ -75,6 +75,7 @@ class OutstandingCommand:
     """
 
     __slots__ = (
+        "bhs",
         "expected_length",
         "flags",
         "has_ended",
@@ -93,6 +94,7 @@ class OutstandingCommand:
         if raw.ahs:
             cdb = _assemble_cdb(cdb, raw.ahs)
 
+        self.bhs = raw.bhs
         self.flags: int = flags
         self.expected_length: int = expected_length
         self.immediate = bool(byte0 & IMMEDIATE)
@@ -168,6 +170,7 @@ class OutstandingCommands:
         can_zero_copy: bool = False,
     ) -> None:
         self.is_writing_paused = False
+        self.tracer: CommandTracer | None = None
         self._buffer_usage = buffer_usage or BufferUsage()
         self.nexus = nexus
         self._parameters = parameters
@@ -242,13 +245,16 @@ class OutstandingCommands:
         else:
             self._outgoing.window.active += 1
         self._commands[itt] = command
+        if self.tracer is not None:
+            needs_data = bool(flags & WRITE) and length < command.expected_length
+            self.tracer.on_accepted(command.bhs, command.task, needs_data=needs_data)
 
         # Zero-copy data is read only as it is transmitted, which is safe only while all commands are unordered.
         if self._can_zero_copy:
             if command.task.attribute is not _SIMPLE:
                 must_retry = self._disable_zero_copy(raw)
                 if must_retry:
-                    self.complete(command, TaskOutcome(ScsiStatus.BUSY))
+                    self.complete(command, TaskOutcome(ScsiStatus.BUSY), "it must follow the data of an earlier read")
                     return
             elif command.reserved_bytes >= MIN_ZERO_COPY_BYTES:
                 command.task.can_zero_copy = True
@@ -503,7 +509,7 @@ class OutstandingCommands:
             self._ready.append(command)
             return
         sense = encode_sense(SenseData(*transfer.failure))
-        self.complete(command, TaskOutcome(ScsiStatus.CHECK_CONDITION, sense=sense))
+        self.complete(command, TaskOutcome(ScsiStatus.CHECK_CONDITION, sense=sense), transfer.cause)
 
     def next_commands(self) -> list[OutstandingCommand]:
         """Dequeue and return the commands that may start now, and reserve buffer space for their Data-In.
@@ -538,8 +544,11 @@ class OutstandingCommands:
             started.append(command)
         return started
 
-    def complete(self, command: OutstandingCommand, outcome: TaskOutcome) -> None:
-        """Send the command's Data-In and status, unless it has already ended, and free its resources."""
+    def complete(self, command: OutstandingCommand, outcome: TaskOutcome, cause: str = "") -> None:
+        """Send the command's Data-In and status, unless it has already ended, and free its resources.
+
+        ``cause`` explains an outcome that is not the device server's.
+        """
         if not self._end(command):
             return
 
@@ -569,6 +578,8 @@ class OutstandingCommands:
                 # The last Data-In carries the status.
                 self._last_zero_copy_stat_sn = (outgoing.stat_sn - 1) & 0xFFFFFFFF
             if is_status_in_data:
+                if self.tracer is not None:
+                    self.tracer.on_ended(command.bhs, status)
                 return
         elif (available or not flags & WRITE) and transfer and expected and status is _GOOD:
             # The R and W bits contradict the CDB (§11.3.1): a read has data but lacks the R bit, or a write lacks the W
@@ -578,7 +589,10 @@ class OutstandingCommands:
             if not available:
                 status = ScsiStatus.CHECK_CONDITION
                 sense = _WRONG_DIRECTION_SENSE
+            cause = f"no data was transferred, because the {'R' if available else 'W'} bit is 0"
 
+        if self.tracer is not None:
+            self.tracer.on_ended(command.bhs, status, sense, cause)
         segment = sense_segment(sense) if sense else b""
         outgoing.send_raw(
             scsi_response_bhs(
@@ -656,16 +670,17 @@ class OutstandingCommands:
     def _end_aborted(self, aborted: Sequence[OutstandingCommand]) -> None:
         """End commands that may be queued, and enable those that have waited for them."""
         for command in aborted:
-            self._end(command)
+            self.drop(command)
         if aborted:  # so that they do not pile up behind a command that is waiting
             self._ready = deque(command for command in self._ready if not command.has_ended)
             for lun, dormant in self._dormant.items():
                 self._dormant[lun] = deque(command for command in dormant if not command.has_ended)
             self._enable_dormant()
 
-    def drop(self, command: OutstandingCommand) -> None:
-        """End an aborted command without sending status (SAM-5 5.3.1, RFC 7143 §11.5.1)."""
-        self._end(command)
+    def drop(self, command: OutstandingCommand, cause: str = "") -> None:
+        """End a command without sending status (SAM-5 5.3.1, RFC 7143 §11.5.1). Without a ``cause``, it is aborted."""
+        if self._end(command) and self.tracer is not None:
+            self.tracer.on_ended(command.bhs, None, cause=cause)
 
     def flag_all_aborted(self) -> None:
         """Prevent every command from starting or responding. Running ones end when the nexus loss aborts them."""

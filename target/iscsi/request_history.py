@@ -11,6 +11,8 @@ from storage_model.standards.scsi_sense import Sense
 from target.scsi.unit.task import ScsiTask
 
 MAX_RECORDS = 100_000
+ABORTED = "aborted"
+"""The cause of a command that task management or PREEMPT AND ABORT has ended in the device server."""
 
 
 @dataclass(slots=True)
@@ -20,10 +22,11 @@ class RequestRecord:
     - ``name``, ``action``: such as ``"READ(10)"`` and ``""``, or ``"PERSISTENT RESERVE OUT"`` and ``"PREEMPT"``.
     - ``initiator``, ``port``, ``lun``: the sender's iSCSI name, the target port, and the LUN if the request has one.
     - ``cdb``, ``lba``, ``blocks``: the CDB of a SCSI command, and the first range of a block command.
-    - ``time``: the Unix time of arrival. For a write, that is when its data was complete.
+    - ``time``: the Unix time of arrival. For a write, that is before its data.
     - ``duration``: the seconds until the request ended, or None while it is in progress.
     - ``status``: a ``ScsiStatus``, ``TaskFunctionResponse``, ``LoginStatus``, ``LogoutResponse``, ``RejectReason`` or
       ``ImplicitStatus``. It is None for a request that is in progress or has ended without a response.
+    - ``cause``: why the iSCSI layer holds back a command or has ended it, or why it got no status. Otherwise ``""``.
     - ``faults``: the text of each fault that hit the request.
     - ``isid``: the 6 bytes that tell the sessions of one initiator apart.
     """
@@ -43,6 +46,7 @@ class RequestRecord:
     sense: Sense | None = None
     faults: tuple[str, ...] = ()
     isid: bytes = b""
+    cause: str = ""
 
     @property
     def host(self) -> str:
@@ -64,7 +68,8 @@ class RequestRecord:
     def __repr__(self) -> str:
         blocks = "" if self.lba is None else f" LBA {self.lba}+{self.blocks}"
         lun = "" if self.lun is None else f" LUN {self.lun}"
-        return f"<{self.full_name}{blocks} from {self.host} to port {self.port}{lun}: {self.outcome}>"
+        cause = f"; {self.cause}" if self.cause else ""
+        return f"<{self.full_name}{blocks} from {self.host} to port {self.port}{lun}: {self.outcome}{cause}>"
 
 
 class RequestHistory:
@@ -73,6 +78,8 @@ class RequestHistory:
     def __init__(self, clock: Callable[[], float], limit: int = MAX_RECORDS) -> None:
         self._clock = clock
         self.records: deque[RequestRecord] = deque(maxlen=limit)
+        self.all_records: deque[RequestRecord] = deque(maxlen=limit)
+        """The same for the report of a failure, which also needs the records that a test has cleared."""
 
     def begin(self, request: ReceivedRequest, cdb: bytes = b"") -> RequestRecord:
         """Add a record for a request that has just arrived."""
@@ -83,6 +90,7 @@ class RequestHistory:
         )
         record.isid = request.isid
         self.records.append(record)
+        self.all_records.append(record)
         return record
 
     def end(self, record: RequestRecord, status: IntEnum | None, sense: bytes = b"") -> None:

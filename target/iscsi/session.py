@@ -82,6 +82,10 @@ class CommandWindow(Generic[T]):
         self._out_of_order[cmd_sn] = item
         return self._deliver()
 
+    def get_waiting(self, cmd_sn: int) -> T | None:
+        """Return the item ``cmd_sn`` if it waits for a gap to be filled."""
+        return self._out_of_order.get(cmd_sn)
+
     def reject(self, cmd_sn: int) -> None:
         """Expect ``cmd_sn`` again, because its request was rejected (§7.3), unless a later one has been delivered.
 

@@ -7,22 +7,23 @@ The log and the history disable the fast path so that no command is missed. Untr
 import asyncio
 import time
 from collections.abc import Callable
+from functools import partial
 
 from storage_model.options.address import ISCSI_PORT
 from storage_model.requests import format_outcome
 from storage_model.standards.pcapng import TcpConversation
-from storage_model.standards.scsi_cdb import RESERVE_OPCODES, cdb_length
+from storage_model.standards.scsi_cdb import RESERVE_OPCODES
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunctionResponse
 from storage_model.volume import FileRange
+from target.iscsi.command_records import CommandRecords
 from target.iscsi.connection import Connection
 from target.iscsi.events import TaskManagementReceived
-from target.iscsi.request_history import RequestHistory, RequestRecord, describe_command
+from target.iscsi.request_history import RequestHistory, RequestRecord
 from target.iscsi.task_management import TARGET_RESETS
 from target.iscsi.trace_output import Trace, log
 from target.iscsi.transport import PortalConnection, PortalConnectionOwner
 from target.runtime.sendable import Sendable
 from target.runtime.socket_writing import FileRangeUnreadable, read_ranges
-from target.scsi.unit.task import ScsiTask, TaskOutcome, TaskResult
 
 _UNKEPT_HISTORY = RequestHistory(time.time, limit=0)
 """The source of the records for the log, if the array keeps no history."""
@@ -38,9 +39,6 @@ class TracedConnection(PortalConnection):
         self._tcp_stream: TcpConversation | None = None
         self._last_buffer = memoryview(b"")
         self._observer = portal.hooks.create_observer(portal_group_tag)
-        self._traces_commands = trace.logs_commands or portal.hooks.history is not None
-        if self._traces_commands:
-            self._begin = self._begin_traced
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         client = transport.get_extra_info("peername")
@@ -106,54 +104,41 @@ class TracedConnection(PortalConnection):
         if self._observer is not None:
             self._observe(self._observer.close)
         super().connection_lost(exc)
-        self._begin = self._portal.scsi_target.begin  # breaks a reference cycle
         if self._tcp_stream is not None:
             self._trace.write(self._site, [self._tcp_stream.end(by_server=False), self._tcp_stream.end(by_server=True)])
 
     def _open_fast_path(self, connection: Connection) -> None:
-        if not self._traces_commands:
+        history = self._portal.hooks.history
+        if history is None and not self._trace.logs_commands:
             super()._open_fast_path(connection)
+            return
 
-    def _begin_traced(self, task: ScsiTask) -> TaskResult:
-        history = self._portal.hooks.history or _UNKEPT_HISTORY
-        record = history.begin(describe_command(task), task.cdb[: cdb_length(task.cdb[0])])
-        result = self._portal.scsi_target.begin(task)
-        record.faults = task.faults or ()
-        if isinstance(result, TaskOutcome):
-            return self._end_traced(history, record, task, result)
-
-        async def finish() -> TaskOutcome:
-            return self._end_traced(history, record, task, await result)
-
-        return finish()
-
-    def _end_traced(
-        self, history: RequestHistory, record: RequestRecord, task: ScsiTask, outcome: TaskOutcome
-    ) -> TaskOutcome:
-        sent = task.find_abort_outcome(outcome) if task.is_aborted else outcome
-        if sent is None or sent.is_unknown:
-            history.end(record, None)
-        else:
-            history.end(record, sent.status, sent.sense)
-        record.faults = task.faults or ()
-
-        if self._trace.logs_commands:
-            self._log_command(record)
-        return outcome
-
-    def _log_command(self, record: RequestRecord) -> None:
-        blocks = "" if record.lba is None else f" LBA {record.lba}, {record.blocks} blocks"
-        command = f"LUN {record.lun} {record.full_name}{blocks} [{record.cdb.hex(' ')}]"
-        text = f"{self._name} {command}: {record.outcome} in {(record.duration or 0) * 1e3:.1f} ms"
-
-        # The loser of a race gets GOOD here too.
-        is_granted = record.cdb[0] in RESERVE_OPCODES and record.status is ScsiStatus.GOOD
-        if is_granted and self.mask.is_relayed:
-            text += ", to the shim"
-        self._trace.log_line(self._site, text)
+        assert self.nexus is not None
+        # Not a method of self, which would create a reference cycle.
+        log_command = partial(_log_command, self._trace, self._site, self._name, self.mask.is_relayed)
+        records = CommandRecords(history or _UNKEPT_HISTORY, self.nexus, log_command)
+        connection.trace_commands(records)
+        self._begin = partial(records.begin, self._portal.scsi_target.begin)
 
     def _on_task_management_done(self, event: TaskManagementReceived, response: TaskFunctionResponse) -> None:
         lun = "" if event.function in TARGET_RESETS else f"LUN {event.lun} "
         function = event.function.name.replace("_", " ")
         self._trace.log_line(self._site, f"{self._name} {lun}{function}: {format_outcome(response, None)}")
         super()._on_task_management_done(event, response)
+
+
+def _log_command(trace: Trace, site: str, session: str, is_relayed: bool, record: RequestRecord) -> None:
+    if not trace.logs_commands:
+        return
+
+    blocks = "" if record.lba is None else f" LBA {record.lba}, {record.blocks} blocks"
+    command = f"LUN {record.lun} {record.full_name}{blocks} [{record.cdb.hex(' ')}]"
+    text = f"{session} {command}: {record.outcome} in {(record.duration or 0) * 1e3:.1f} ms"
+
+    # The loser of a race gets GOOD here too.
+    is_granted = record.cdb[0] in RESERVE_OPCODES and record.status is ScsiStatus.GOOD
+    if is_granted and is_relayed:
+        text += ", to the shim"
+    if record.cause:
+        text += f"; {record.cause}"
+    trace.log_line(site, text)

@@ -13,9 +13,9 @@ from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.volume import Buffer
 from target.iscsi.session import SessionParameters
 
-UNEXPECTED_UNSOLICITED_DATA = (SenseKey.ABORTED_COMMAND, 0x0C0C)
-INCORRECT_AMOUNT_OF_DATA = (SenseKey.ABORTED_COMMAND, 0x0C0D)
-PROTOCOL_SERVICE_CRC_ERROR = (SenseKey.ABORTED_COMMAND, 0x4705)
+UNEXPECTED_UNSOLICITED_DATA = (SenseKey.ABORTED_COMMAND, AscAscq.WRITE_ERROR_UNEXPECTED_UNSOLICITED_DATA)
+INCORRECT_AMOUNT_OF_DATA = (SenseKey.ABORTED_COMMAND, AscAscq.WRITE_ERROR_NOT_ENOUGH_UNSOLICITED_DATA)
+PROTOCOL_SERVICE_CRC_ERROR = (SenseKey.ABORTED_COMMAND, AscAscq.PROTOCOL_SERVICE_CRC_ERROR)
 TRANSFER_TOO_LONG = (SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_FIELD_IN_CDB)
 
 
@@ -32,8 +32,8 @@ class _Burst:
 class WriteTransfer:
     """The reassembly of one command's ``expected_length`` bytes of write data.
 
-    ``failure`` is (sense key, ASC/ASCQ) after the first error. The owner sets ``is_buffer_reserved`` once memory for
-    the whole command is reserved, and sends no R2T before that.
+    ``failure`` is (sense key, ASC/ASCQ) after the first error, and ``cause`` describes that error. The owner sets
+    ``is_buffer_reserved`` once memory for the whole command is reserved, and sends no R2T before that.
     """
 
     __slots__ = (
@@ -44,6 +44,7 @@ class WriteTransfer:
         "_r2t_sn",
         "_received",
         "_unsolicited",
+        "cause",
         "expected_length",
         "failure",
         "is_buffer_reserved",
@@ -54,7 +55,8 @@ class WriteTransfer:
     ) -> None:
         """Begin with the command's ``immediate`` data. ``final`` is its F bit: no unsolicited Data-Out follows."""
         self.expected_length = expected_length
-        self.failure: tuple[int, int] | None = TRANSFER_TOO_LONG if expected_length > max_length else None
+        self.failure: tuple[int, int] | None = None
+        self.cause = ""
         self.is_buffer_reserved = False
         self._parameters = parameters
         self._data: Buffer = immediate
@@ -64,14 +66,16 @@ class WriteTransfer:
         self._unsolicited: _Burst | None = None
 
         first_burst = min(parameters.first_burst_length, parameters.max_burst_length, expected_length)
+        if expected_length > max_length:
+            self._fail(TRANSFER_TOO_LONG, f"the expected length is {expected_length} bytes, over {max_length}")
         if len(immediate) > first_burst:
-            self._fail(INCORRECT_AMOUNT_OF_DATA)
+            self._fail(INCORRECT_AMOUNT_OF_DATA, f"the immediate data has {len(immediate)} bytes, over {first_burst}")
         if immediate and not parameters.immediate_data:
-            self._fail(UNEXPECTED_UNSOLICITED_DATA)
+            self._fail(UNEXPECTED_UNSOLICITED_DATA, "the command has immediate data, but ImmediateData is No")
 
         if not final:
             if parameters.initial_r2t:
-                self._fail(UNEXPECTED_UNSOLICITED_DATA)
+                self._fail(UNEXPECTED_UNSOLICITED_DATA, "the F bit announces Data-Out, but InitialR2T is Yes")
             # Even a failed transfer must wait for the end of this burst (§7.8).
             self._unsolicited = _Burst(RESERVED_TAG, len(immediate), first_burst)
         self._next_r2t_offset = len(immediate) if final else first_burst
@@ -101,11 +105,15 @@ class WriteTransfer:
             # DataSequenceInOrder=Yes: the initiator must serve R2Ts in the order they were sent (§13.19).
             raise RemoteProtocolError("Data-Out with an unexpected Target Transfer Tag", RejectReason.PROTOCOL_ERROR)
 
-        if damaged or pdu.data_sn != burst.data_sn:
+        if damaged:
+            self._fail(PROTOCOL_SERVICE_CRC_ERROR, "the data digest of a Data-Out does not match")
+        elif pdu.data_sn != burst.data_sn:
             # A gap in DataSN means that data was lost to a digest error (§7.9).
-            self._fail(PROTOCOL_SERVICE_CRC_ERROR)
-        elif pdu.buffer_offset != burst.position or pdu.buffer_offset + len(pdu.data) > burst.end:
-            self._fail(INCORRECT_AMOUNT_OF_DATA)
+            self._fail(PROTOCOL_SERVICE_CRC_ERROR, f"DataSN is {pdu.data_sn} instead of {burst.data_sn}")
+        elif pdu.buffer_offset != burst.position:
+            self._fail(INCORRECT_AMOUNT_OF_DATA, f"Buffer Offset is {pdu.buffer_offset} instead of {burst.position}")
+        elif pdu.buffer_offset + len(pdu.data) > burst.end:
+            self._fail(INCORRECT_AMOUNT_OF_DATA, f"a Data-Out exceeds its burst, which ends at byte {burst.end}")
         elif self.failure is None:
             self._store(pdu.buffer_offset, pdu.data)
             burst.position += len(pdu.data)
@@ -154,20 +162,24 @@ class WriteTransfer:
             self._unsolicited = None
             # A short burst is an error only if FirstBurstLength limits it (§11.4.7.2). Otherwise R2Ts request the rest.
             if burst.position != burst.end and self.expected_length > self._parameters.first_burst_length:
-                self._fail(INCORRECT_AMOUNT_OF_DATA)
+                self._fail_short(burst)
             self._next_r2t_offset = burst.position
             return
         self._bursts.popleft()
         if burst.position != burst.end:
-            self._fail(INCORRECT_AMOUNT_OF_DATA)
+            self._fail_short(burst)
+
+    def _fail_short(self, burst: _Burst) -> None:
+        self._fail(INCORRECT_AMOUNT_OF_DATA, f"a burst ends at byte {burst.position} instead of {burst.end}")
 
     def cancel(self) -> None:
         """Request and store no more data, because the command is aborted."""
-        self._fail((SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE))
+        self._fail((SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE), "")
 
-    def _fail(self, sense: tuple[int, int]) -> None:
+    def _fail(self, sense: tuple[int, int], cause: str) -> None:
         if self.failure is None:
             self.failure = sense
+            self.cause = cause
 
     @property
     def needs_r2t(self) -> bool:
