@@ -7,16 +7,22 @@ it.
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 
 from initiator_shim.initiator.chap import RandomBytes
 from initiator_shim.initiator.login import InitiatorLogin, LoginParameters
 from initiator_shim.initiator.outgoing import PduSender
-from initiator_shim.initiator.session_errors import CommandRejected, CommandTimeout, SessionError, SessionLost
+from initiator_shim.initiator.session_errors import (
+    CommandAborted,
+    CommandRejected,
+    CommandTimeout,
+    SessionError,
+    SessionLost,
+)
 from initiator_shim.initiator.task import Completed, Ended, Event, Failed, InitiatorTask, LoggedIn
 from storage_model.errors import LocalProtocolError, RemoteProtocolError
-from storage_model.standards.iscsi_codes import NO_LUN, RESERVED_TAG, RejectReason, lun_to_bytes
+from storage_model.standards.iscsi_codes import NO_LUN, RESERVED_TAG, Opcode, RejectReason, lun_to_bytes
 from storage_model.standards.iscsi_pdu import (
     AsyncMessagePdu,
     DataInPdu,
@@ -34,7 +40,7 @@ from storage_model.standards.iscsi_pdu import (
 )
 from storage_model.standards.iscsi_stream import PduStream, RawPdu
 from storage_model.standards.iscsi_text import format_text, parse_pairs
-from storage_model.standards.scsi_task import TaskFunction
+from storage_model.standards.scsi_task import TaskFunction, TaskFunctionResponse
 from storage_model.volume import Buffer
 
 _WORD_BYTES = 4
@@ -43,6 +49,10 @@ MAX_QUEUED_COMMANDS = 4096
 MAX_TEXT_BYTES = 1 << 20
 _ABORT_TIMEOUT_SECONDS = 5.0  # for the ABORT TASK of a command that timed out or was cancelled
 _MALFORMED = RejectReason.PROTOCOL_ERROR
+
+_LUN_WIDE_FUNCTIONS = (TaskFunction.ABORT_TASK_SET, TaskFunction.CLEAR_TASK_SET, TaskFunction.LOGICAL_UNIT_RESET)
+_TARGET_RESETS = (TaskFunction.TARGET_WARM_RESET, TaskFunction.TARGET_COLD_RESET)
+_TASKS_ARE_GONE = (TaskFunctionResponse.COMPLETE, TaskFunctionResponse.TASK_DOES_NOT_EXIST)
 
 _ASYNC_LOGOUT_REQUESTED = 1  # RFC 7143 §11.9.1
 _ASYNC_CONNECTION_DROPPED = 2
@@ -82,12 +92,14 @@ class _Request:
     """A pending request other than a SCSI command, such as a ping or a logout.
 
     If the request is an ABORT TASK that the session sent by itself, ``aborted_itt`` is the tag of the aborted command.
+    For the caller's task management, ``affected`` has the commands that end with its response, and their error.
     """
 
     itt: int
     deadline: float
     text: bytearray = field(default_factory=bytearray)
     aborted_itt: int | None = None
+    affected: list[Failed] = field(default_factory=list)
 
 
 class InitiatorSession:
@@ -116,7 +128,8 @@ class InitiatorSession:
         self._queued: deque[InitiatorTask] = deque()
         self._tasks: dict[int, InitiatorTask] = {}
         self._requests: dict[int, _Request] = {}
-        self._abandoned: set[int] = set()  # tasks that timed out and whose ABORT TASK is not answered yet
+        self._abandoned: set[int] = set()  # aborted tasks for which the target may still send PDUs
+        self._earliest_deadline = math.inf  # no task or request is due before it
 
         self._keepalive = keepalive
         self._keepalive_deadline = math.inf  # when to ping an idle target, or to declare it lost
@@ -130,6 +143,11 @@ class InitiatorSession:
     @property
     def has_ended(self) -> bool:
         return self._end_reason is not None
+
+    @property
+    def is_aborting(self) -> bool:
+        """Whether the ABORT TASK for a command that has timed out or was abandoned is unanswered."""
+        return any(request.aborted_itt is not None for request in self._requests.values())
 
     # Requests
 
@@ -148,14 +166,34 @@ class InitiatorSession:
 
         task = InitiatorTask(self._allocate_itt(), lun_to_bytes(lun), bytes(cdb), data_out, data_in_length, deadline)
         self._queued.append(task)
+        self._earliest_deadline = min(self._earliest_deadline, deadline)
         self._send_queued()
         return task.itt
 
     def task_management(self, function: TaskFunction, lun: int, referenced_task_tag: int, deadline: float) -> int:
+        """Send a task management function, and return its ITT.
+
+        The target sends no status for the commands that it aborts (RFC 7143 §11.5.1). They fail with CommandAborted
+        when its response arrives. Those that are still queued are never sent.
+        """
+
+        def is_affected(task: InitiatorTask) -> bool:
+            if function is TaskFunction.ABORT_TASK:
+                return task.itt == referenced_task_tag
+            return function in _TARGET_RESETS or (function in _LUN_WIDE_FUNCTIONS and task.lun == lun_to_bytes(lun))
+
+        def fail(tasks: Iterable[InitiatorTask]) -> list[Failed]:
+            text = f"aborted by the session's own {function.name.replace('_', ' ')}"
+            return [Failed(task.itt, CommandAborted(text)) for task in tasks if is_affected(task)]
+
         self._check_open()
+        self._events += fail(self._queued)
+        self._queued = deque(task for task in self._queued if not is_affected(task))
+
         referenced = self._tasks.get(referenced_task_tag)
         ref_cmd_sn = referenced.cmd_sn or 0 if referenced else 0
         request = self._open_request(deadline)
+        request.affected = fail(self._tasks.values())
         self._sender.send_task_management(request.itt, function, lun_to_bytes(lun), referenced_task_tag, ref_cmd_sn)
         return request.itt
 
@@ -224,14 +262,14 @@ class InitiatorSession:
         return self._sender.take_buffers()
 
     def next_deadline(self) -> float | None:
-        """Return the earliest deadline, or None. Takes time linear in the number of pending commands."""
+        """Return when to call :meth:`handle_deadline`, or None. It can be the deadline of a command that has ended."""
         if self.has_ended:
             return None
         if self._login is not None:
             return self._login_deadline
-        deadlines = [task.deadline for task in (*self._tasks.values(), *self._queued)]
-        deadlines += [request.deadline for request in self._requests.values()]
-        soonest = min(*deadlines, self._keepalive_deadline, math.inf)
+        if not (self._tasks or self._queued or self._requests):
+            self._earliest_deadline = math.inf
+        soonest = min(self._earliest_deadline, self._keepalive_deadline)
         return None if soonest == math.inf else soonest
 
     def handle_deadline(self, now: float) -> list[Event]:
@@ -260,6 +298,10 @@ class InitiatorSession:
 
         if now >= self._keepalive_deadline:
             self._keep_alive(now)
+
+        deadlines = [task.deadline for task in (*self._tasks.values(), *self._queued)]
+        deadlines += [request.deadline for request in self._requests.values()]
+        self._earliest_deadline = min(deadlines, default=math.inf)
         return self._take_events()
 
     def _keep_alive(self, now: float) -> None:
@@ -418,6 +460,9 @@ class InitiatorSession:
     def _receive_reject(self, pdu: RejectPdu) -> None:
         # The data of a Reject is the header of the rejected PDU.
         itt = int.from_bytes(bytes(pdu.data[16:20]))
+        is_data_out = bool(pdu.data) and pdu.data[0] & 0x3F == Opcode.DATA_OUT
+        if is_data_out and pdu.reason == RejectReason.DATA_DIGEST_ERROR:
+            return  # the command still gets a status (§7.8)
         if self._tasks.pop(itt, None) is None and self._requests.pop(itt, None) is None:
             raise SessionLost(f"the target rejected a PDU (reason {pdu.reason:02X}h)")
         self._events.append(Failed(itt, CommandRejected(f"the target rejected the request (reason {pdu.reason:02X}h)")))
@@ -427,8 +472,14 @@ class InitiatorSession:
         if request is None:
             return  # the request timed out or was cancelled
         if request.aborted_itt is not None:
-            self._abandoned.discard(request.aborted_itt)
+            if result in _TASKS_ARE_GONE:
+                self._abandoned.discard(request.aborted_itt)
             return
+
+        for failure in request.affected if result in _TASKS_ARE_GONE else ():
+            if self._tasks.pop(failure.itt, None) is not None:
+                self._abandoned.add(failure.itt)  # a late status is the target's bug, but not worth the session
+                self._events.append(failure)
         self._events.append(Completed(itt, result))
 
     def _check_abandoned(self, itt: int) -> None:
@@ -457,6 +508,7 @@ class InitiatorSession:
     def _open_request(self, deadline: float) -> _Request:
         request = _Request(self._allocate_itt(), deadline)
         self._requests[request.itt] = request
+        self._earliest_deadline = min(self._earliest_deadline, deadline)
         return request
 
     def _check_open(self) -> None:

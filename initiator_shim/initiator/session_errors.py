@@ -20,6 +20,10 @@ class CommandTimeout(SessionError):
     """The request timed out. A SCSI command is then aborted, and may or may not have been executed."""
 
 
+class CommandAborted(SessionError):
+    """Task management of the same session has ended the command. It may have been executed before, but not later."""
+
+
 class CommandRejected(SessionError):
     """The target answered with a Reject, or with a response code other than 'completed' (RFC 7143 §11.4.3, §11.17)."""
 

@@ -67,7 +67,9 @@ class InitiatorTask:
     data_in_length: int
     deadline: float
     cmd_sn: int | None = None
-    data_in: bytearray = field(default_factory=bytearray)
+    data_in: list[Buffer] = field(default_factory=list)
+    """The data segments, which are joined once at the end."""
+    received_bytes: int = 0
 
     def command_pdu(self, cmd_sn: int, exp_stat_sn: int, immediate_length: int, final: bool) -> ScsiCommandPdu:
         return ScsiCommandPdu(
@@ -89,14 +91,17 @@ class InitiatorTask:
         Raises RemoteProtocolError if it is out of order (DataPDUInOrder, DataSequenceInOrder) or exceeds the expected
         transfer length.
         """
-        if pdu.buffer_offset != len(self.data_in):
+        if pdu.buffer_offset != self.received_bytes:
             raise RemoteProtocolError(
-                f"Data-In at offset {pdu.buffer_offset}, expected {len(self.data_in)}", RejectReason.PROTOCOL_ERROR
+                f"Data-In at offset {pdu.buffer_offset}, expected {self.received_bytes}", RejectReason.PROTOCOL_ERROR
             )
         if pdu.buffer_offset + len(pdu.data) > self.data_in_length:
             raise RemoteProtocolError("Data-In exceeds the expected transfer length", RejectReason.PROTOCOL_ERROR)
-        self.data_in += pdu.data
+        self.data_in.append(pdu.data)
+        self.received_bytes += len(pdu.data)
 
     def outcome(self, status: int, sense: bytes, overflow: bool, underflow: bool, residual_count: int) -> ScsiOutcome:
         residual = residual_count if underflow else -residual_count if overflow else 0
-        return ScsiOutcome(status, sense, bytes(self.data_in), residual)
+        data = b"".join(self.data_in)
+        self.data_in.clear()
+        return ScsiOutcome(status, sense, data, residual)

@@ -46,6 +46,7 @@ class IscsiSession:
         self._transport: asyncio.Transport | None = None
         self._pending: dict[int, asyncio.Future[Any]] = {}
         self._timer: asyncio.TimerHandle | None = None
+        self._has_changed = asyncio.Event()
         self._logged_in: asyncio.Future[NegotiatedParameters] = self._loop.create_future()
         self.ended: asyncio.Future[SessionError] = self._loop.create_future()
 
@@ -133,10 +134,22 @@ class IscsiSession:
         self, lun: int, cdb: bytes, data_out: Buffer = b"", data_in_length: int = 0, timeout: float = 30.0
     ) -> ScsiOutcome:
         """Execute one SCSI command, waiting for the CmdSN window if necessary. Cancellation aborts the task."""
-        itt = self._machine.submit_command(lun, cdb, data_out, data_in_length, self._loop.time() + timeout)
-        outcome = await self._wait_for_result(itt)
+        return await self.finish(self.start(lun, cdb, data_out, data_in_length, timeout))
+
+    def start(self, lun: int, cdb: bytes, data_out: Buffer, data_in_length: int, timeout: float) -> int:
+        """Begin :meth:`execute`, and return the command's task tag. Await :meth:`finish` next."""
+        return self._machine.submit_command(lun, cdb, data_out, data_in_length, self._loop.time() + timeout)
+
+    async def finish(self, tag: int) -> ScsiOutcome:
+        outcome = await self._wait_for_result(tag)
         assert isinstance(outcome, ScsiOutcome)
         return outcome
+
+    async def wait_for_aborts(self) -> None:
+        """Wait until the target has answered the ABORT TASK of each command that has timed out, or the session ends."""
+        while self._machine.is_aborting:
+            self._has_changed.clear()
+            await self._has_changed.wait()
 
     async def task_management(
         self,
@@ -227,6 +240,7 @@ class IscsiSession:
                 case Ended(error):
                     self._end(error)
 
+        self._has_changed.set()
         self._flush()
 
     def _end(self, error: SessionError) -> None:
@@ -244,10 +258,12 @@ class IscsiSession:
         if outgoing and self._transport is not None and not self._transport.is_closing():
             self._transport.writelines(outgoing)
 
+        deadline = self._machine.next_deadline()
         if self._timer is not None:
+            if self._timer.when() == deadline:
+                return
             self._timer.cancel()
             self._timer = None
-        deadline = self._machine.next_deadline()
         if deadline is not None:
             self._timer = self._loop.call_at(deadline, self._on_deadline)
 
