@@ -5,6 +5,7 @@ import logging
 import warnings
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
+from copy import copy
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -18,6 +19,8 @@ from target.configuration.config import ArrayConfig
 from target.configuration.options import apply_options, check_trace_option, parse_access_option, parse_volume_option
 from target.configuration.schema import Origin
 from target.emulator.control.http_control import serving_http_control
+from target.events.history import get_current_site
+from target.iscsi import trace_output
 from target.testing.faults import UnusedFaultWarning
 from target.testing.http_sites import SiteResources
 from target.testing.sites import ActiveActivePair, ArrayPair, TwoSites
@@ -38,8 +41,9 @@ async def running_sites(options: argparse.Namespace) -> AsyncIterator[tuple[TwoS
     assert control is not None
 
     setup_filter = _SetupFilter()
-    if options.log_level == "warning":
-        for handler in logging.getLogger().handlers:
+    for handler in logging.getLogger().handlers:
+        handler.setFormatter(_SiteFormatter(handler.formatter or logging.Formatter()))
+        if options.log_level == "warning":
             handler.addFilter(setup_filter)
 
     with (
@@ -62,6 +66,20 @@ class _SetupFilter(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         is_about_broker = record.name == "pairvol.events"  # logged only once, at the start
         return not self.is_hiding or is_about_broker or record.levelno > logging.WARNING
+
+
+class _SiteFormatter(logging.Formatter):
+    """Begins each message with the site that has logged it, because both sites share one log."""
+
+    def __init__(self, formatter: logging.Formatter) -> None:
+        super().__init__()
+        self._formatter = formatter
+
+    def format(self, record: logging.LogRecord) -> str:
+        if (site := get_current_site()) and record.name != trace_output.log.name:  # a trace names its site itself
+            record = copy(record)  # the event history gets the record too
+            record.msg = f"site {site}: {record.msg}"
+        return self._formatter.format(record)
 
 
 def _check_options(options: argparse.Namespace) -> None:

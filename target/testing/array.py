@@ -3,7 +3,6 @@
 import subprocess
 import sys
 import warnings
-from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, ExitStack
 from dataclasses import dataclass
@@ -28,7 +27,7 @@ from target.emulator.control.lookup import find_unit
 from target.emulator.control.testbed import Testbed
 from target.emulator.faults.injector import SetFault
 from target.emulator.faults.syntax import parse_fault
-from target.iscsi.request_history import MAX_RECORDS, RequestRecord
+from target.iscsi.request_history import RequestRecord
 from target.iscsi.trace_output import Trace
 from target.testing.addresses import publishing
 from target.testing.crash_states import WriteLog, recording_writes
@@ -64,7 +63,6 @@ class IscsiArray:
         self._services = AsyncExitStack()
         self._chap = chap
         self._inspected: set[SetFault] = set()  # the faults whose hits the test has read
-        self._cleared_requests: deque[RequestRecord] = deque(maxlen=MAX_RECORDS)
         self._is_closed = False
 
         try:
@@ -113,8 +111,9 @@ class IscsiArray:
         self._is_closed = True
         self._exit_stack.close()
 
+        site = f"site {self.array.config.site_name}: " if self.array.peer is not None else ""
         for fault in unnoticed:
-            warnings.warn(UnusedFaultWarning(fault.explain_no_hits()), stacklevel=2)
+            warnings.warn(UnusedFaultWarning(site + fault.explain_no_hits()), stacklevel=2)
 
     @property
     def url(self) -> str:
@@ -282,18 +281,7 @@ class IscsiArray:
 
     def clear_commands(self) -> None:
         """Empty :attr:`commands` and :attr:`requests`. Raises UserError with ``record=False``."""
-
-        def clear() -> None:
-            records = self._testbed.history.records
-            self._cleared_requests += records
-            records.clear()
-
-        self.thread.call(clear)
-
-    def list_all_requests(self) -> list[RequestRecord]:
-        """Return :attr:`requests` with the cleared ones, even if the array is closed or hangs."""
-        history = self._testbed.faults.history
-        return [] if history is None else [*self._cleared_requests, *history.records]
+        self.thread.call(self._testbed.history.records.clear)
 
     @property
     def violations(self) -> list[Violation]:

@@ -1,28 +1,24 @@
 """The report of a failed test: the commands of all initiators and the events of all sites, in order. [IO]"""
 
 import logging
-import math
 import time
-from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from itertools import groupby
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from initiator_shim.command_journal import open_journal
-from target.api.commands.events import Event
+from target.api.commands.events import Event, make_printable
+from target.emulator.control.testbed import Testbed
 from target.events.history import get_current_site, make_event
 from target.events.summary import summarize
 from target.runtime.output.times import TimeForm, format_time
-from target.testing.array import IscsiArray
-from target.testing.report_lines import Line, list_request_lines
+from target.testing.report_lines import Line, shorten
 
-LATEST_LINES = 25
-"""The number of last lines that the report always has."""
-EARLIER_LINES = 15
-"""The number of earlier events, errors and faults that the report also has."""
+if TYPE_CHECKING:
+    from target.testing.array import IscsiArray
+
 _MAX_EVENTS = 100_000
 _LOGGERS = ("pairvol", "initiator_shim")
 _SILENT_LOGGERS = ("pairvol.faults", "pairvol.iscsi", "initiator_shim")
@@ -38,13 +34,14 @@ class Report(logging.Handler):
 
     def __init__(self, *, is_log_wanted: bool) -> None:
         super().__init__()
-        self._arrays: list[IscsiArray] = []
+        self._testbeds: list[Testbed] = []
+        self._sources: list[Callable[[], Iterable[Line]]] = []
         self._events: deque[tuple[Event, str]] = deque(maxlen=_MAX_EVENTS)  # with the traceback of each
-        self._start = 0.0
+        self._start = time.time()
+        self._fixtures: set[tuple[float, float]] = set()
         self._setups: list[tuple[float, float]] = []
 
         self._exit_stack = ExitStack()
-        self._sent = self._exit_stack.enter_context(open_journal())
         loggers = [logging.getLogger(name) for name in _LOGGERS]
         for logger in loggers:
             logger.addHandler(self)
@@ -76,17 +73,25 @@ class Report(logging.Handler):
         self._exit_stack.close()
         super().close()
 
-    def watch(self, *arrays: IscsiArray) -> None:
+    def watch(self, *arrays: "IscsiArray") -> None:
         """Also report the requests that these arrays receive. The fixtures do that for their own."""
-        self._arrays += [array for array in arrays if array not in self._arrays]
+        self.watch_testbeds(array._testbed for array in arrays)
 
-    def omit_before(self, start: float) -> None:
-        """Omit everything before the Unix time ``start`` from the short report."""
-        self._start = start
+    def watch_testbeds(self, testbeds: Iterable[Testbed]) -> None:
+        self._testbeds += [testbed for testbed in testbeds if testbed not in self._testbeds]
+
+    def add_source(self, list_lines: Callable[[], Iterable[Line]]) -> None:
+        """Also report the lines that a function returns at a failure, such as the commands of a Linux host."""
+        if list_lines not in self._sources:
+            self._sources.append(list_lines)
+
+    def include(self, start: float, end: float) -> None:
+        """Also report the commands between two earlier Unix times, during which a fixture of the test was set up."""
+        self._fixtures.add((start, end))
 
     @contextmanager
     def omitting_setup(self) -> Iterator[None]:
-        """Omit the events of the block from the short report, unless the block raises an exception."""
+        """Omit the commands and events of the block from the short report, unless the block raises an exception."""
         start = time.time()
         yield
         self._setups.append((start, time.time()))
@@ -103,75 +108,55 @@ class Report(logging.Handler):
 
     def format_failure(self, make_directory: Callable[[], Path | str]) -> str:
         """Return the short report, and write the whole log to a file that it names. Return "" if nothing happened."""
-        requests = list(list_request_lines(list(self._sent), self._arrays))
-        whole = self._format_whole(requests)
-        if not whole:
+        # Imported here, because they need pyscsi and the initiator, which would delay each `pairvol run`.
+        from initiator_shim.command_journal import JOURNAL
+        from target.testing.report_requests import list_request_lines, list_violation_lines
+
+        sent = [request for request in list(JOURNAL) if self._is_of_test(request.time)]
+        lines = list(list_request_lines(sent, self._testbeds))
+        lines += [replace(line, text=make_printable(line.text)) for source in self._sources for line in source()]
+        violations = list(list_violation_lines(self._testbeds))
+
+        # Some violations are found only when an array stops.
+        short = [line for line in lines if self._is_of_test(line.time) and not self._is_setup(line.time)]
+        short += [line for line in violations if self._is_of_test(line.time)]
+        formatted = shorten([*self._summarize_events(), *short])
+        if not formatted:
             return ""
 
+        whole = self._format_whole([*lines, *violations])
         try:
             file = Path(make_directory(), "test.log")
             file.write_text("".join(f"{line}\n" for line in whole), encoding="utf-8", errors="backslashreplace")
             last = f"The whole log, of {len(whole)} lines: {file}"
         except OSError as error:
             last = f"The whole log cannot be saved: {error}"
-        return "\n".join([*self._format_short(requests), last])
+        return "\n".join([*formatted, last])
 
-    def _format_short(self, requests: Sequence[Line]) -> list[str]:
-        """Return the lines after the setup, without steps, repetitions and routine earlier commands."""
-        events = [event for event, _ in list(self._events) if event.level != "debug" and not self._is_setup(event)]
+    def _summarize_events(self) -> list[Line]:
+        """Return the events after the setup, without steps, and with one line for both sites' reports of a change."""
+        events = [event for event, _ in list(self._events) if event.level != "debug" and not self._is_setup(event.time)]
         events.sort(key=lambda event: event.time)
-        lines = [self._describe_event(event) for event in summarize(events)]
-        lines += [line for line in requests if line.time >= self._start and not line.is_step]
-        return _shorten(sorted(lines, key=lambda line: line.time))
+        return [self._describe_event(event) for event in summarize(events)]
 
-    def _format_whole(self, requests: Sequence[Line]) -> list[str]:
-        """Return every log line and every request, with the time of day."""
-        lines = list(requests)
+    def _format_whole(self, commands: Sequence[Line]) -> list[str]:
+        """Return every log line and every command, with the time of day."""
+        lines = [
+            replace(line, text=f"{line.text}; took {line.seconds:.4f} s") if line.seconds else line for line in commands
+        ]
         for event, traceback in list(self._events):
             line = self._describe_event(event)
             lines.append(replace(line, text=f"{line.text}\n{traceback}".rstrip()))
         lines.sort(key=lambda line: line.time)
         return [f"{format_time(line.time, TimeForm.PRECISE_CLOCK)}  {line}" for line in lines]
 
-    def _is_setup(self, event: Event) -> bool:
-        return event.time < self._start or any(start <= event.time <= end for start, end in self._setups)
+    def _is_of_test(self, when: float) -> bool:
+        """Return False for the time of an earlier test, whose commands a shared array still has."""
+        return when >= self._start or any(start <= when <= end for start, end in self._fixtures)
+
+    def _is_setup(self, when: float) -> bool:
+        return any(start <= when <= end for start, end in self._setups)
 
     def _describe_event(self, event: Event) -> Line:
         level = "" if event.level == "info" else f"{event.level}: "
-        return Line(event.time, event.site if len(self._arrays) != 1 else "", level + event.text)
-
-
-def _shorten(lines: Sequence[Line]) -> list[str]:
-    """Format the lines with the seconds since the first. Merge repetitions, and omit early lines beyond the limits."""
-    runs = [list(run) for _, run in groupby(lines, key=_identify_repetition)]
-    first_latest = max(len(runs) - LATEST_LINES, 0)
-    earlier = [index for index in range(first_latest) if not runs[index][0].is_routine]
-    shown = {*earlier[-EARLIER_LINES:], *range(first_latest, len(runs))}
-
-    request_times = [line.time for line in lines if line.end_time]
-    formatted = []
-    for is_shown, indexes in groupby(range(len(runs)), key=shown.__contains__):
-        section = [runs[index] for index in indexes]
-        if is_shown:
-            formatted += [f"{run[0].time - lines[0].time:7.3f}  {_merge(run, request_times)}" for run in section]
-        else:
-            formatted.append(f"{'...':>7}  omitted lines: {sum(map(len, section))}")
-    return formatted
-
-
-def _identify_repetition(line: Line) -> tuple[object, ...]:
-    return line.place, line.text, b"" if line.blocks else line.cdb
-
-
-def _merge(run: Sequence[Line], request_times: Sequence[float]) -> Line:
-    """Return one line for repetitions, with the CDB of the last. ``request_times`` has the start of each request."""
-    last = run[-1]
-    if len(run) > 1:
-        blocks = last.blocks if all(each.blocks == last.blocks for each in run) else f"the last at {last.blocks}"
-        last = replace(last, text=f"{last.text} ({len(run)} times)", blocks=blocks)
-
-    # The lines are in the order of their start, so a result can depend on a request that is below it.
-    following = bisect_right(request_times, last.time)
-    if following < len(request_times) and request_times[following] < last.end_time < math.inf:
-        last = replace(last, text=f"{last.text}; took {last.end_time - last.time:.3f} s")
-    return last
+        return Line(event.time, event.site if len(self._testbeds) != 1 else "", level + event.text)

@@ -1,45 +1,51 @@
-"""The requests of a test as lines of its report. [IO]
+"""The lines of a report, and their reduction to those that matter.
 
-A request of a device has the result that the test got, and the port and the faults that the array has recorded for it.
-The requests of other initiators, such as QEMU, are as the array has recorded them.
+A Linux host checks its paths every few seconds, and udev reads each disk after each change. The latest lines alone
+would therefore show nothing else. The reduction has three steps:
+
+1. Repeated queries join their first line, as long as nothing else happens. A query with a known result loses weight.
+2. Adjacent equal lines become one *run*.
+3. Each weight gets a share of the report, so that a flood of one kind cannot push out another.
 """
 
 import math
-from collections import defaultdict, deque
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from bisect import bisect_right
+from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum
+from itertools import groupby
 
-from initiator_shim.command_journal import SentRequest
-from initiator_shim.named_commands import decode_fields
-from storage_model.nexus import normalise_name
-from storage_model.protocol.pair_cdb import SHIM_INITIATOR_NAME
-from storage_model.requests import RequestKind, identify_command, list_block_ranges, shorten_host
-from storage_model.reservations.persistent import ReservationType
-from storage_model.standards.scsi_cdb import OperationCode, cdb_length
-from storage_model.standards.scsi_log import LogPage
-from storage_model.standards.scsi_mode import ModePage
-from storage_model.standards.scsi_pages import VpdPage
-from storage_model.standards.scsi_persistent_reservation import BASIC_LENGTH, BASIC_PARAMETER_LIST
-from target.api.commands.events import make_printable
-from target.iscsi.request_history import RequestRecord
-from target.testing.array import IscsiArray
+MAX_LINES = 60
+SLOW_SECONDS = 0.5
+"""The duration from which a line shows when it has ended, even if nothing else has happened meanwhile."""
+_LAST_LINES = 10
+_USUAL_LINES = 25
 
-_SHIM_SUFFIX = SHIM_INITIATOR_NAME.rpartition("}")[2]
-_SESSION_KINDS = (RequestKind.LOGIN, RequestKind.NOP, RequestKind.LOGOUT)
-_ROUTINE_OUTCOMES = ("GOOD", "SUCCESS", "PROCESSED", "COMPLETE")
-_UNLISTED_FIELDS = ("lba", "blocks", "alloc_len", "parameter_list_length", "evpd", "dbd", "pf")
-_VALUE_NAMES: dict[tuple[str, str], Iterable[IntEnum]] = {
-    ("INQUIRY", "page_code"): VpdPage,
-    ("MODE SENSE", "page_code"): ModePage,
-    ("LOG SENSE", "page_code"): LogPage,
-    ("PERSISTENT RESERVE OUT", "pr_type"): ReservationType,
-}
+
+class Weight(IntEnum):
+    """The claim of a line to a place in the short report."""
+
+    DETAIL = 0
+    """None: only the whole log has the line."""
+    ROUTINE = 1
+    """A query without news, such as a path check."""
+    MINOR = 2
+    """A read, a write or a login that has succeeded."""
+    CHANGE = 3
+    """Any other command that has succeeded."""
+    FENCING = 4
+    """A change of reservations, or task management."""
+    NOTABLE = 5
+    """An event, an error, or a command that has waited."""
+
+
+_SHARES = {Weight.NOTABLE: 25, Weight.FENCING: 10, Weight.CHANGE: 10, Weight.MINOR: 5}
+"""The number of different lines that each weight is sure to get, besides the last lines."""
 
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """A request or an event at the Unix time ``time``. ``place`` is its site or port."""
+    """A command or an event at the Unix time ``time``. ``place`` is its site, port or host."""
 
     time: float
     place: str
@@ -47,11 +53,19 @@ class Line:
     blocks: str = ""
     cdb: bytes = b""
     end_time: float = 0.0
-    """The end of a request, which is infinite while it is in flight. It is 0 for an event."""
-    is_routine: bool = False
-    """True for a request that has succeeded without a fault."""
-    is_step: bool = False
-    """True for a request that a device or a shim has sent by itself. Only the whole log has it."""
+    """The end of a command, which is infinite while it is in flight. It is 0 for an event."""
+    weight: Weight = Weight.NOTABLE
+    query: Hashable = None
+    """For a request that changes nothing, a value that is equal whenever the same session repeats it."""
+
+    @property
+    def seconds(self) -> float:
+        """The duration of a command that has ended, and otherwise 0."""
+        return self.end_time - self.time if 0 < self.end_time < math.inf else 0.0
+
+    @property
+    def is_slow(self) -> bool:
+        return self.seconds >= SLOW_SECONDS
 
     def __str__(self) -> str:
         place = f"[{self.place}] " if self.place else ""
@@ -59,106 +73,100 @@ class Line:
         return "  ".join(filter(None, (place + self.text, self.blocks, cdb)))
 
 
-def list_request_lines(sent_requests: Sequence[SentRequest], arrays: Sequence[IscsiArray]) -> Iterator[Line]:
-    """Yield one line for each request that a device has sent or an array has received, in no particular order."""
-    devices = {normalise_name(sent.initiator) for sent in sent_requests}
-
-    received = [
-        (record, _name_place(array, record, arrays)) for array in arrays for record in array.list_all_requests()
+def shorten(all_lines: Iterable[Line]) -> list[str]:
+    """Format at most ``MAX_LINES`` of the lines in order, with the seconds since the first, and mark each gap."""
+    lines = sorted((line for line in all_lines if line.weight), key=lambda line: line.time)
+    runs = [
+        sorted((line for fold in folds for line in fold), key=lambda line: line.time)
+        for _, folds in groupby(_fold_queries(lines), key=lambda fold: _identify(fold[0]))
     ]
-    received.sort(key=lambda each: each[0].time)
-    places = {id(record): place for record, place in received}
-    session_places = {record.isid: place for record, place in received}  # for a request that has never arrived
+    shown = _select(runs)
 
-    for request, record in _match_requests(sent_requests, [record for record, _ in received]):
-        if isinstance(request, RequestRecord):
-            line = _describe_request(request, request, places[id(request)])
-            yield replace(line, is_step=_is_step(request, line, devices))
-        elif record is not None:
-            yield _describe_request(request, record, places[id(record)])
+    times = [line.time for line in lines]
+    formatted = []
+    for is_shown, indexes in groupby(range(len(runs)), key=shown.__contains__):
+        section = [runs[index] for index in indexes]
+        if is_shown:
+            formatted += [f"{run[0].time - times[0]:7.3f}  {_merge(run, times)}" for run in section]
         else:
-            other_target = str(request.portal) if arrays else ""
-            yield _describe_request(request, None, session_places.get(request.isid, other_target))
+            formatted.append(f"{'...':>7}  omitted lines: {sum(map(len, section))}")
+    return formatted
 
 
-def _name_place(array: IscsiArray, record: RequestRecord, arrays: Sequence[IscsiArray]) -> str:
-    """Return the site and the target port of a request, as far as the test has more than one."""
-    site = array.array.config.site_name if len(arrays) > 1 else ""
-    port = f"port {record.port}" if len(array.array.server.port_groups.numbers) > 1 else ""
-    return f"{site} {port}".strip()
+def _identify(line: Line) -> Hashable:
+    """Return a value that is equal for the repetitions of a line, which may access other blocks."""
+    return line.place, line.text, line.is_slow, b"" if line.blocks else line.cdb
 
 
-def _match_requests(
-    sent_requests: Sequence[SentRequest], records: Sequence[RequestRecord]
-) -> Iterator[tuple[SentRequest | RequestRecord, RequestRecord | None]]:
-    """Yield each request as its sender saw it, with the array's record if there is one; and each other record."""
-    waiting: defaultdict[tuple[object, ...], deque[RequestRecord]] = defaultdict(deque)
-    for record in records:
-        waiting[_identify(record)].append(record)
+def _fold_queries(lines: Sequence[Line]) -> list[list[Line]]:
+    """Return each line with its repetitions. A query is repeated only until a change, an event or a new result."""
+    folds: list[list[Line]] = []
+    open_folds: dict[Hashable, list[Line]] = {}
+    results: dict[Hashable, Hashable] = {}  # the latest of each query
 
-    # The record of a request is the first equal one that has arrived while the request was in flight.
-    for sent in sent_requests:
-        equal = waiting[_identify(sent)]
-        while equal and equal[0].time < sent.time:
-            yield equal.popleft(), None
-        has_arrived = bool(equal) and equal[0].time <= sent.end_time
-        yield sent, equal.popleft() if has_arrived else None
+    for line in lines:
+        identity = _identify(line)
+        previous = results.get(line.query)
+        weight = line.weight
+        if line.query is None or previous not in (None, identity):
+            open_folds.clear()
+            if line.query is not None:  # such as a path that has recovered
+                weight = max(weight, Weight.MINOR)
+        elif previous is not None:
+            weight = Weight.ROUTINE
 
-    for rest in waiting.values():
-        yield from ((record, None) for record in rest)
-
-
-def _identify(request: SentRequest | RequestRecord) -> tuple[object, ...]:
-    """Return the session and the content of a request. The array pads a CDB with zeros."""
-    return normalise_name(request.initiator), request.isid, request.full_name, request.cdb.rstrip(b"\0")
-
-
-def _is_step(record: RequestRecord, line: Line, devices: Collection[str]) -> bool:
-    """Return True for a request of a shim without a fault, and for a device's routine login, ping or logout."""
-    if record.initiator.endswith(_SHIM_SUFFIX):
-        return not record.faults
-    return record.initiator in devices and record.kind in _SESSION_KINDS and line.is_routine
+        fold = open_folds.get((identity, line.cdb))
+        if fold is None:
+            folds.append(fold := [])
+        fold.append(line if weight is line.weight else replace(line, weight=weight))
+        if line.query is not None:
+            results[line.query] = identity
+            open_folds[identity, line.cdb] = fold
+    return folds
 
 
-def _describe_request(request: SentRequest | RequestRecord, record: RequestRecord | None, place: str) -> Line:
-    if isinstance(request, SentRequest):
-        cdb = request.cdb
-        parameters = request.parameters
-        ranges = list_block_ranges(cdb.ljust(16, b"\0"), parameters) if cdb else []
-        end_time = request.end_time
-    else:
-        cdb = request.cdb[: cdb_length(request.cdb[0])] if request.cdb else b""  # without its padding
-        parameters = b""
-        ranges = [] if request.lba is None else [(request.lba, request.blocks or 0)]
-        end_time = math.inf if request.duration is None else request.time + request.duration
+def _select(runs: Sequence[Sequence[Line]]) -> set[int]:
+    """Return the indexes of the runs to show."""
+    latest_first = range(len(runs) - 1, -1, -1)
+    weights = [max(line.weight for line in run) for run in runs]
+    shown = set(latest_first[:_LAST_LINES])
 
-    words = [shorten_host(request.initiator)]
-    if request.lun is not None:
-        words.append(f"LUN {request.lun}")
-    words.append(request.full_name)
-    if cdb:
-        words += _list_fields(cdb, parameters)
+    for weight, share in _SHARES.items():
+        different: dict[Hashable, int] = {}
+        for index in latest_first:
+            if weights[index] is weight:
+                different.setdefault(_identify(runs[index][0]), index)
+        shown.update([index for index in different.values() if index not in shown][:share])
 
-    faults = () if record is None else record.faults
-    result = "; fault ".join((request.outcome, *faults))
-    text = make_printable(f"{' '.join(words)}: {result}")
-    blocks = "".join(
-        f"LBA {lba} to the end" if lba + count == 1 << 64 else f"LBA {lba}+{count}" for lba, count in ranges
-    )
-    return Line(request.time, place, text, blocks, cdb, end_time, is_routine=result in _ROUTINE_OUTCOMES)
+    # Unused shares go to the other changes and errors, and then to the latest reads and writes.
+    for candidates, limit in (
+        ([index for index in latest_first if weights[index] >= Weight.CHANGE], MAX_LINES),
+        ([index for index in latest_first if weights[index] >= Weight.MINOR][:_USUAL_LINES], MAX_LINES),
+        (latest_first, _USUAL_LINES),
+    ):
+        shown.update([index for index in candidates if index not in shown][: max(limit - len(shown), 0)])
+    return shown
 
 
-def _list_fields(cdb: bytes, parameters: bytes) -> Iterator[str]:
-    """Yield the fields in which commands of one name differ, such as ``fua=1``. Those that are 0 are omitted."""
-    cdb = cdb.ljust(16, b"\0")
-    command = identify_command(cdb)
-    fields = decode_fields(cdb)
-    if command.code == OperationCode.PERSISTENT_RESERVE_OUT and len(parameters) == BASIC_LENGTH:
-        keys = BASIC_PARAMETER_LIST.parse(parameters)  # REGISTER AND MOVE has them at the same place
-        fields |= {"reservation_key": keys.key, "service_action_reservation_key": keys.action_key}
+def _merge(run: Sequence[Line], times: Sequence[float]) -> Line:
+    """Return one line for a run, with the CDB of its last. ``times`` has the start of each line of the report."""
+    last = run[-1]
+    text = last.text
+    blocks = last.blocks
+    if len(run) > 1:
+        text += f" ({len(run)} times)"
+        if any(each.blocks != blocks for each in run):
+            blocks = f"the last at {blocks}"
 
-    for field, value in fields.items():
-        is_first_page = field == "page_code" and fields.get("evpd", True)
-        if (value or is_first_page) and field not in _UNLISTED_FIELDS:
-            names = _VALUE_NAMES.get((command.family, field), ())
-            yield f"{field}={next((each.name for each in names if each == value), value)}"
+    # The lines are in the order of their start, so a result can depend on a line below it.
+    if waited := [each for each in run if each.is_slow or _is_overtaken(each, times)]:
+        longest = max(each.seconds for each in waited)
+        end = max(each.end_time for each in waited) - times[0]
+        text += f"; took {'up to ' * (len(run) > 1)}{longest:.3f} s, until {end:.3f}"
+    return replace(last, text=text, blocks=blocks)
+
+
+def _is_overtaken(line: Line, times: Sequence[float]) -> bool:
+    """Return True for a command during which another line has started."""
+    following = bisect_right(times, line.time)
+    return following < len(times) and times[following] < line.end_time < math.inf

@@ -6,8 +6,9 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 from collections.abc import AsyncIterator, Collection, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -26,12 +27,14 @@ from target.emulator.control.testbed import Testbed
 from target.iscsi import trace_output
 from target.runtime.event_loop import new_event_loop
 from target.runtime.signals import handle_signals
+from target.testing.report import Report
 
 _EPILOG = """\
 OPTION is any option of pairvol serve. The defaults are --volume 64MiB --portal 127.0.0.1:0 --log-level warning.
 With --two-sites, --volume is only a size, and --portal and --http are given once per site. --access, --discovery,
 --login, --trace and --broker apply to both sites. With --quorum, LUN 0 is the quorum disk, LUN 1 is the volume, and all
-URLs and portals lead through shims. If pairvol run is killed, COMMAND is ended too.
+URLs and portals lead through shims. If pairvol run is killed, COMMAND is ended too. If COMMAND fails, a report of
+its SCSI commands and the arrays' events is printed to standard error.
 
 examples:
   pairvol run --two-sites --quorum --witness --trace cdb \\
@@ -136,19 +139,29 @@ def _run(options: argparse.Namespace) -> int:
 
 
 async def _serve_command(options: argparse.Namespace, command: Sequence[str]) -> int:
-    """Run ``command`` while the arrays serve, report unused faults and violations, and return the exit status."""
+    """Run ``command`` while the arrays serve, print the report and the warnings, and return the exit status."""
     tolerated = _parse_tolerated(options)
     child = _Child()
     handlers = {number: partial(child.forward, number) for number in _FORWARDED_SIGNALS}
 
-    # A shell or a debugger survives Ctrl-C, and still needs its array afterwards.
-    with handle_signals(handlers, can_force_exit=lambda _: not child.is_running):
-        async with _running_arrays(options) as (testbeds, variables, url):
-            status = await child.run(command, {**os.environ, **variables, "PAIRVOL_CONTROL": url, **_bypass_proxy(url)})
+    report = Report(is_log_wanted=False)
+    report.addFilter(lambda record: record.name != trace_output.log.name)  # it has each command already
 
+    # A shell or a debugger survives Ctrl-C, and still needs its array afterwards.
+    with closing(report), handle_signals(handlers, can_force_exit=lambda _: not child.is_running):
+        async with AsyncExitStack() as arrays:
+            with report.omitting_setup():
+                testbeds, variables, url = await arrays.enter_async_context(_running_arrays(options))
+            report.watch_testbeds(testbeds)
+            status = await child.run(command, {**os.environ, **variables, "PAIRVOL_CONTROL": url, **_bypass_proxy(url)})
+            with report.omitting_setup():
+                await arrays.aclose()
+
+    if status and (text := report.format_failure(partial(tempfile.mkdtemp, prefix="pairvol-report-"))):
+        print(f"pairvol: the command has exited with status {status}; commands and events:\n{text}", file=sys.stderr)
     for testbed in testbeds:
         for fault in testbed.faults.list_unfired():
-            print_error(f"warning: {fault.explain_no_hits()}")
+            print_error(f"warning: {_name_site(testbed, testbeds)}{fault.explain_no_hits()}")
     # The arrays have stopped, so the checks have seen the end of each connection.
     return _report_violations(testbeds, tolerated, status) if options.strict else status
 
@@ -173,6 +186,10 @@ async def _running_arrays(options: argparse.Namespace) -> AsyncIterator[tuple[li
             yield [testbed], _describe(running.array.urls, running.array.storage.state_dir), url
 
 
+def _name_site(testbed: Testbed, testbeds: Sequence[Testbed]) -> str:
+    return f"site {testbed.array.config.site_name}: " if len(testbeds) > 1 else ""
+
+
 def _parse_tolerated(options: argparse.Namespace) -> list[Rule]:
     if options.tolerate and not options.strict:
         raise UserError("--tolerate has no effect without --strict", fix="add --strict")
@@ -185,7 +202,8 @@ def _report_violations(testbeds: Sequence[Testbed], tolerated: Collection[Rule],
     for testbed in testbeds:
         testbed.check_results.tolerated.update(tolerated)
         for violation in testbed.check_results.list_violations():
-            print(f"pairvol: {'error' if violation.level == MUST else 'warning'}: {violation}", file=sys.stderr)
+            level = "error" if violation.level == MUST else "warning"
+            print(f"pairvol: {level}: {_name_site(testbed, testbeds)}{violation}", file=sys.stderr)
             if violation.level == MUST:
                 broken.add(violation.rule)
 

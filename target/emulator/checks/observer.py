@@ -81,12 +81,12 @@ class ConnectionObserver:
                     break
                 self._request_bhs = raw.bhs
                 self._check_pdu(raw, padding, now)
-                self._publish(raw.bhs)
+                self._publish(raw.bhs, now)
         except FramingLost as error:
             if not self._is_stopped():
                 self._report(*error.report)
                 self._state = _State.STOPPED
-                self._publish(error.bhs)
+                self._publish(error.bhs, now)
 
     def observe_target(self, data: Buffer, now: float) -> None:
         """Follow the bytes that the target sends."""
@@ -118,12 +118,13 @@ class ConnectionObserver:
     def _report(self, rule: Rule, field: str, problem: str) -> None:
         self._found.append((rule, field, problem))
 
-    def _publish(self, bhs: bytes) -> None:
+    def _publish(self, bhs: bytes, now: float) -> None:
         """Record the pending reports as violations in the PDU with the header ``bhs``."""
         for rule, field, problem in self._found:
             name = _NAMES.get(bhs[0] & 0x3F, "unknown PDU")
             header = b"" if self._session is None and self._is_stopped() else bhs  # it could be misframed CHAP text
-            self._results.add(rule, self._negotiation.offered.get("InitiatorName", ""), name, header, field, problem)
+            initiator = self._negotiation.offered.get("InitiatorName", "")
+            self._results.add(rule, initiator, name, header, field, problem, now)
         self._found.clear()
 
     def _check_pdu(self, raw: RawPdu, padding: bytes, now: float) -> None:
@@ -248,7 +249,7 @@ class ConnectionObserver:
             is_unread = self._state is _State.LOGGING_OUT and not serial_lt(pdu.stat_sn, self._logout_exp_stat_sn)
             if now - since >= REPLY_SECONDS and not is_unread:
                 self._report(rule, "TTT", f"{pdu.ttt:X}h got no final reply in {now - since:.0f} s")
-                self._publish(pdu.encode_bhs())
+                self._publish(pdu.encode_bhs(), now)
 
     def _record_response(self, pdu: pdus.Pdu, now: float) -> None:
         """Learn from a PDU of the target which CmdSNs, tags and transfers the initiator may use next.
@@ -277,13 +278,13 @@ class ConnectionObserver:
             case pdus.TaskManagementResponsePdu():
                 self._tasks.conclude_abort(pdu.itt)
             case pdus.LoginResponsePdu():
-                self._record_login(pdu)
+                self._record_login(pdu, now)
             case pdus.TextResponsePdu():
                 self._negotiation.record_text_response(pdu)
             case pdus.LogoutResponsePdu() if pdu.response:  # the logout has failed
                 self._state = _State.FULL_FEATURE
             case pdus.AsyncMessagePdu():
-                self._record_event(pdu)
+                self._record_event(pdu, now)
             case pdus.RejectPdu():
                 # The data is the header of the rejected PDU, with its ITT at byte 16 and its CmdSN at byte 24.
                 self._tasks.end(int.from_bytes(pdu.data[16:20]), pdu.stat_sn)
@@ -292,12 +293,12 @@ class ConnectionObserver:
         self._next_stat_sn = serial_add(pdu.stat_sn, 1)
         self._tasks.end(pdu.itt, pdu.stat_sn)
 
-    def _record_login(self, pdu: pdus.LoginResponsePdu) -> None:
+    def _record_login(self, pdu: pdus.LoginResponsePdu, now: float) -> None:
         """Follow a Login Response. The final one starts the session, and puts its digests and limits into effect."""
         login = self._negotiation
         self._state = _State.AWAITING_LOGIN_REQUEST
         login.record_login_response(pdu)
-        self._publish(self._request_bhs)  # violations that the response reveals belong to the preceding request
+        self._publish(self._request_bhs, now)  # violations that the response reveals belong to the preceding request
 
         if pdu.status:
             self._state = _State.STOPPED
@@ -314,11 +315,11 @@ class ConnectionObserver:
                 framer.header_digest = keys["HeaderDigest"] == "CRC32C"
                 framer.data_digest = keys["DataDigest"] == "CRC32C"
 
-    def _record_event(self, pdu: pdus.AsyncMessagePdu) -> None:
+    def _record_event(self, pdu: pdus.AsyncMessagePdu, now: float) -> None:
         request = self._logout_request
         is_idle = self._state is _State.FULL_FEATURE and not self._tasks.has_open_tasks  # a fault may hold a command
         if pdu.async_event == AsyncEvent.LOGOUT_REQUESTED:
             self._logout_request = pdu
         elif pdu.async_event == AsyncEvent.CONNECTION_DROPPED and request and is_idle:
             self._report(Rule.LOGOUT_IGNORED, "the Logout Request", f"did not arrive in {request.parameter3} s")
-            self._publish(request.encode_bhs())
+            self._publish(request.encode_bhs(), now)

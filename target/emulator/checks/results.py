@@ -76,6 +76,7 @@ class CheckResults:
         self.tolerated: set[Rule] = set()
         self._resets: dict[tuple[str, str, int], ConnectionReset] = {}  # by initiator name, ISID and target port
         self._violations: dict[tuple[Rule, str, str, str], Violation] = {}
+        self._times: dict[tuple[Rule, str, str, str], float] = {}  # of the latest PDU of each violation
         self._listed: Counter[Rule] = Counter()
 
     def add_session(self, session: SessionRecord) -> None:
@@ -97,15 +98,22 @@ class CheckResults:
         """Return and forget the reset that ended the last session of this I_T nexus, if one did."""
         return self._resets.pop((initiator, isid, port), None)
 
-    def add(self, rule: Rule, initiator: str, pdu: str, header: bytes, field: str, problem: str) -> None:
+    def add(self, rule: Rule, initiator: str, pdu: str, header: bytes, field: str, problem: str, now: float) -> None:
         key = rule, initiator, pdu, field
         if (first := self._violations.get(key)) is not None:
+            self._times[key] = now
             self._violations[key] = replace(first, count=first.count + 1)
         elif self._listed[rule] < MAX_VIOLATIONS_PER_RULE:
             self._listed[rule] += 1
+            self._times[key] = now
             section = f"{rule.standard} {rule.section}"
             detail = f"{field} {problem}"
             self._violations[key] = Violation(str(rule), rule.level, section, initiator, pdu, detail, header.hex())
 
     def list_violations(self) -> list[Violation]:
-        return [each for (rule, *_), each in self._violations.items() if rule not in self.tolerated]
+        return [violation for _, violation in self.list_with_times()]
+
+    def list_with_times(self) -> list[tuple[float, Violation]]:
+        """Return the monotonic time of the latest PDU of each violation, and the violation. Thread-safe."""
+        violations = self._violations.copy()
+        return [(self._times[key], each) for key, each in violations.items() if key[0] not in self.tolerated]

@@ -36,12 +36,17 @@ sys.exit(7)
 """
 
 
-def test_command_gets_the_array_and_decides_the_exit_status() -> None:
+def test_command_gets_the_array_and_decides_the_exit_status(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
     command = sys.executable, "-c", USE_THE_ARRAY, "--help", "--"
     done = run("run", "--volume", "1M", "--volume", "1M", "--", *command, command=())
     portal, rest = done.stdout.split(" ", 1)
     assert (done.returncode, rest) == (7, "2 ['--help', '--']\n")
-    assert done.stderr == "pairvol: warning: fault full never fired: no matching request reached it\n"
+    heading, *report, whole_log, warning = done.stderr.splitlines()
+    assert heading == "pairvol: the command has exited with status 7; commands and events:"
+    assert "fault 1: set" in report[0] and any("READ CAPACITY(10): GOOD" in line for line in report)
+    assert "array starting" not in done.stderr and "LOGIN" in Path(whole_log.rpartition(" ")[2]).read_text()
+    assert warning == "pairvol: warning: fault full never fired: no matching request reached it"
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(split_address(portal))
 
@@ -182,8 +187,7 @@ def test_token_is_required_and_admits_any_host_name(monkeypatch: pytest.MonkeyPa
 
 
 def connect(url: str) -> Device:
-    # Without the block size, a READ CAPACITY would get the errors that the tests expect.
-    disk = Device(url, "iqn.2026-11.org.pairvol:host", clear_unit_attention=False, block_size=512)
+    disk = Device(url, "iqn.2026-11.org.pairvol:host", clear_unit_attention=False)
     disk.send("TEST UNIT READY")  # takes the power-on unit attention
     return disk
 
@@ -193,7 +197,7 @@ def test_two_sites_have_their_own_resources(monkeypatch: pytest.MonkeyPatch, tmp
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     portals = [f"127.0.0.1:{free_port()}" for _ in "ab"]
     options = "--two-sites", "--volume=1M", *(f"--portal={each}" for each in portals)
-    with running(*options, warnings="pairvol: warning: fault full never fired") as (control, *urls):
+    with running(*options, warnings="pairvol: warning: site b: fault full never fired") as (control, *urls):
         assert [url.split("/")[2] for url in urls] == portals
         assert request(control, "POST /sites/b/faults", "reply=6869,on=0xe7\nfull")[0] == 201
         with connect(urls[0]) as a, connect(urls[1]) as b:
@@ -208,7 +212,7 @@ def test_two_sites_have_their_own_resources(monkeypatch: pytest.MonkeyPatch, tmp
 
 @pytest.mark.slow
 def test_two_sites_fail_over_and_recover() -> None:
-    with running("--two-sites") as (control, a, b):
+    with running("--two-sites", warnings=": site b: link") as (control, a, b):
         assert request(control, "POST /link/delay", "0.001")[0] == 204
         for fault, repair, survivor in ("/link/cut", "/link/restore", a), ("/sites/a/kill", "/sites/a/restart", b):
             request(control, f"POST {fault}")

@@ -17,10 +17,13 @@ SUITE = """
 import logging
 import subprocess
 import sys
+import time
 import unittest
+from dataclasses import replace
 
 import pytest
-from pairvol.testing import CommandTimeout, Device, LoginRefused, start_array
+from pairvol.testing import CommandTimeout, DataOutPdu, Device, LoginRefused, start_array
+from target.testing.report_lines import Line
 
 SECRET = "".join(reversed("654321terces"))
 
@@ -125,6 +128,35 @@ def test_failed_setup(broken_setup):
     pass
 
 
+@pytest.fixture(scope="module")
+def shared_disk():
+    with start_array() as array:
+        disk = array.device(host="shared")
+        disk.pr_register(1)
+        yield array, disk
+
+
+@pytest.fixture
+def prepared(iscsi_array):
+    iscsi_array.device(host="prepared").reserve()
+
+
+def test_earlier(shared_disk):
+    shared_disk[1].write(99, bytes(512))
+
+
+def test_own_fixtures(shared_disk, prepared, pairvol_report):
+    pairvol_report.watch(shared_disk[0])
+    pairvol_report.add_source(lambda: [Line(time.time(), "node1", "kernel: I/O error")])
+    assert False
+
+
+def test_wrong_data_sn(iscsi_array_factory):
+    array = iscsi_array_factory(login={"InitialR2T": True, "ImmediateData": False})
+    disk = array.device(rewrite=lambda pdu: replace(pdu, data_sn=8) if isinstance(pdu, DataOutPdu) else pdu)
+    disk.write(0, bytes(512))
+
+
 def test_own_log(iscsi_array):
     logging.getLogger("driver").warning("a line of the driver")
     logging.getLogger("pairvol.array").info("a line of pairvol", exc_info=OSError("undecodable \\udcff"))
@@ -196,8 +228,9 @@ def test_shims_of_a_lost_site_share_short_lines(failures: dict[str, str]) -> Non
 
 
 def test_command_is_shown_with_its_port_its_fault_and_each_attempt(failures: dict[str, str]) -> None:
-    lines = [re.sub(r"; took \S+ s|  \[.*", "", line) for line in list_lines(failures["test_faults"])]
+    lines = [re.sub(r"; took \S+ s, until \S+|  \[.*", "", line) for line in list_lines(failures["test_faults"])]
     lines.remove("[port 2] host-a LUN 0 ABORT TASK: COMPLETE")
+    lines.remove(next(line for line in lines if line.startswith("violation: lba-range (MUST")))
     assert lines == [
         "[port 2] host-a LUN 0 UNMAP: CHECK CONDITION, UNIT ATTENTION, capacity data has changed (6/2A/09);"
         " the device retries  LBA 8+16",
@@ -226,7 +259,7 @@ def test_initiator_in_another_process_is_shown_after_the_array_has_closed(failur
 
 def test_long_report_keeps_an_early_error_and_the_last_commands(failures: dict[str, str]) -> None:
     failure = failures["test_many_commands"]
-    first, gap, *latest = list_lines(failure)
+    first, gap, *latest = (line for line in list_lines(failure) if not line.startswith("violation"))
     assert "READ(16): CHECK CONDITION" in first
     assert (gap, len(latest)) == ("omitted lines: 175", 25)
     assert latest[-1].startswith("host-a LUN 0 READ(10): GOOD (101 times)  the last at LBA 99+1")
@@ -253,6 +286,19 @@ def test_failed_login_shows_no_secret(failures: dict[str, str], test: str) -> No
 
 def test_failed_setup_is_shown(failures: dict[str, str]) -> None:
     assert "READ(10): CHECK CONDITION" in list_lines(failures["test_failed_setup"])[-1]
+
+
+def test_commands_of_own_fixtures_are_shown_but_not_those_of_earlier_tests(failures: dict[str, str]) -> None:
+    registration, reservation, kernel = list_lines(failures["test_own_fixtures"])
+    assert "shared LUN 0 PERSISTENT RESERVE OUT/REGISTER" in registration
+    assert "prepared LUN 0 RESERVE(6): GOOD" in reservation
+    assert kernel == "[node1] kernel: I/O error"
+
+
+def test_mistake_of_the_initiator_is_shown_as_the_cause_and_as_a_violation(failures: dict[str, str]) -> None:
+    write, violation = list_lines(failures["test_wrong_data_sn"])
+    assert "ABORTED COMMAND, protocol service CRC error (B/47/05); DataSN is 8 instead of 0; took" in write
+    assert violation.startswith("violation: data-order (MUST, ") and "host-a: Data-Out: DataSN is 8" in violation
 
 
 def test_other_logs_and_tests_without_a_fixture_are_left_alone(failures: dict[str, str]) -> None:

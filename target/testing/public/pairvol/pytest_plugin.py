@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass
@@ -50,6 +51,10 @@ _RECORDINGS: dict[pytest.Config, _Recording] = {}
 """A session has an entry only while a test runs that uses one of the fixtures."""
 
 
+_SETUP_TIMES: dict[str, tuple[float, float]] = {}
+"""The Unix times of the start and the end of the setup of each of the user's active fixtures, by name."""
+
+
 def _import_api() -> ModuleType:
     try:
         return import_module("pairvol.testing")
@@ -74,6 +79,19 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @pytest.hookimpl(hookwrapper=True)
+def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any]) -> Iterator[None]:
+    """Note when a fixture is set up, because its commands belong to the report of each test that uses it."""
+    start = time.time()
+    yield
+    if not getattr(fixturedef.func, "__module__", "").startswith("pairvol."):
+        _SETUP_TIMES[fixturedef.argname] = start, time.time()
+
+
+def pytest_fixture_post_finalizer(fixturedef: pytest.FixtureDef[Any]) -> None:
+    _SETUP_TIMES.pop(fixturedef.argname, None)
+
+
+@pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, None]:
     """Give a failed test its commands and events, in place of the log sections that would only repeat them."""
     outcome = yield
@@ -81,11 +99,12 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
     if recording is None:
         return
 
+    for name in _SETUP_TIMES.keys() & getattr(item, "fixturenames", ()):
+        recording.report.include(*_SETUP_TIMES[name])
+
     result = outcome.get_result()
     if result.failed:
         recording.text = recording.report.format_failure(recording.make_directory)
-    elif call.when == "setup":
-        recording.report.omit_before(call.stop)
 
     # JUnit takes the log from the report of the teardown, so that has the section too.
     if recording.text:

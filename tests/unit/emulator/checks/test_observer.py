@@ -303,8 +303,8 @@ def test_misplaced_chap_response_is_not_kept(text: str) -> None:
 def test_frequent_violation_is_bounded_and_hides_no_other_rule() -> None:
     results = CheckResults()
     for number in range(1000):
-        results.add(Rule.PADDING, f"host-{number % 100}", "NOP-Out", b"", "field", str(number))
-    results.add(Rule.CMD_SN, "host", "NOP-Out", b"", "field", "problem")
+        results.add(Rule.PADDING, f"host-{number % 100}", "NOP-Out", b"", "field", str(number), 0.0)
+    results.add(Rule.CMD_SN, "host", "NOP-Out", b"", "field", "problem", 0.0)
     assert [each.count for each in results.list_violations()] == [10] * MAX_VIOLATIONS_PER_RULE + [1]
 
 
