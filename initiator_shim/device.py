@@ -11,9 +11,8 @@ Users import it from ``pairvol.testing``. Unlike pyscsi's ISCSIDevice, it return
 import asyncio
 import re
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import Future
-from dataclasses import dataclass
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Self, TypeAlias
 
@@ -27,24 +26,26 @@ from initiator_shim.disk_commands import DiskCommands
 from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.logical_units import read_relative_target_port
-from initiator_shim.initiator.session_errors import CommandRejected, SessionLost
+from initiator_shim.initiator.session_errors import CommandRejected, MalformedReply, SessionError, SessionLost
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import DEFAULT_INITIATOR_NAME, IscsiSession
 from initiator_shim.named_commands import BlockSize, ScsiRequest, build_command
+from initiator_shim.pending_command import PendingCommand
+from initiator_shim.pyscsi_results import replace_decoder
+from initiator_shim.reply import Reply
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.options.secret import make_secret
 from storage_model.pair.states import REFUSALS_BY_SENSE, Refusal
 from storage_model.process.loop_thread import LoopThread
 from storage_model.protocol.pair_cdb import PAIR_CONTROL_OUT
-from storage_model.requests import identify_command
+from storage_model.requests import PLAIN_WRITES, identify_command
 from storage_model.standards.iscsi_pdu import Pdu
 from storage_model.standards.iscsi_stream import encode_pdu
 from storage_model.standards.scsi_cdb import cdb_length
 from storage_model.standards.scsi_sense import (
     FIXED_CURRENT,
     FIXED_LENGTH,
-    Sense,
     SenseData,
     SenseFields,
     decode_sense,
@@ -57,30 +58,14 @@ Rewrite: TypeAlias = Callable[[Pdu], Pdu | list[Pdu] | bytes]
 AnyCommand: TypeAlias = str | Buffer | SCSICommand
 Field: TypeAlias = int | ITNexus | Sequence[ITNexus]
 
+_Execute: TypeAlias = Callable[[JournaledSession], Coroutine[Any, Any, ScsiOutcome]]
+
 _TEST_UNIT_READY = bytes(6)
+_READ_CAPACITY = build_command("READ CAPACITY(10)")
+_USUAL_BLOCK_BYTES = 512
 _HEXADECIMAL = re.compile(r"[0-9A-Fa-f\s]*")
 _MAX_CDB_BYTES = 16
 _MAX_TRANSFER_BYTES = 0xFFFFFFFF
-
-
-@dataclass(frozen=True, slots=True)
-class Reply:
-    """The result of a SCSI command. ``residual`` is in bytes: positive for an underflow, negative for an overflow."""
-
-    status: ScsiStatus
-    sense: Sense | None
-    data: bytes
-    residual: int
-
-    @property
-    def is_good(self) -> bool:
-        """True if the status is GOOD."""
-        return self.status is ScsiStatus.GOOD
-
-    def __repr__(self) -> str:
-        sense = f", {self.sense.description}" if self.sense else ""
-        residual = f", residual {self.residual}" if self.residual else ""
-        return f"<Reply {self.status.name.replace('_', ' ')}{sense}, {len(self.data)} bytes{residual}>"
 
 
 class ScsiStatusError(RuntimeError):
@@ -120,6 +105,8 @@ class CheckCondition(SCSICheckCondition):
     def __init__(self, sense: bytes) -> None:
         super().__init__(bytearray(_convert_to_fixed_format(sense)))
         self.sense = SenseBytes(sense)
+        if sense:  # pyscsi has seen the converted format
+            self.response_code = self.data["response_code"] = sense[0] & 0x7F
 
     @property
     def refusal(self) -> Refusal | None:
@@ -151,8 +138,8 @@ class Device(DiskCommands):
       does. A function that receives the device can clear them instead.
     - ``retry_unit_attention``: whether to repeat a command that gets a unit attention, as an operating system does.
     - ``rewrite``: a function that receives each outgoing PDU, and returns a PDU, a list of PDUs, or the bytes to send.
-    - ``block_size``: the disk's block size in bytes, or a function that returns it. Without it, the first named command
-      that transfers blocks is preceded by READ CAPACITY, whose failure raises an exception even in :meth:`send`.
+    - ``block_size``: the disk's block size in bytes, or a function that returns it. Without it, the device sends READ
+      CAPACITY where that takes no unit attention from the test: see :attr:`block_size`.
     """
 
     # pyscsi scripts expect the exceptions as attributes of the device.
@@ -173,19 +160,20 @@ class Device(DiskCommands):
         rewrite: Rewrite = lambda pdu: pdu,
         block_size: int | BlockSize | None = None,
     ) -> None:
-        super().__init__(block_size)
         self.url, account = split_account(url, chap)
         unit = parse_unit_url(self.url, "device")
         if unit.target_name is None or unit.lun is None:
             raise UserError(f"device {self.url}: target and LUN are required: iscsi://HOST:PORT/TARGET/LUN")
 
         self.initiator_name = initiator_name
-        self.isid = isid or b"\x80" + secrets.token_bytes(5)  # RFC 7143 §11.12.5: type 10b, "random"
+        self.isid = isid or _draw_isid()
         self.opcodes: Any = scsi_enum_command.spc  # pyscsi sets this and the device type after its INQUIRY
         self.devicetype: int | None = None
         self._portal = unit.address
         self._lun = unit.lun
         self._timeout = timeout
+        self._given_block_size = block_size
+        self._reported_block_size = 0
         self._clear_unit_attention = clear_unit_attention
         self._retries_unit_attention = retry_unit_attention
 
@@ -194,12 +182,11 @@ class Device(DiskCommands):
             *unit.address,
             unit.target_name,
             initiator_name,
-            self.isid,
-            timeout,
+            timeout=timeout,
             digests=digests,
             chap=None if account is None else make_credentials(account),
-            encode=partial(_encode_rewritten, rewrite),
         )
+        self._encode = partial(_encode_rewritten, rewrite)
 
         self._loop: LoopThread | None = None
         self.open()
@@ -220,23 +207,66 @@ class Device(DiskCommands):
 
         loop = LoopThread("device")
         try:
-            self._session = loop.run(self._connect())
+            self._session = loop.run(self._connect(self.isid, encode=self._encode))
         except BaseException:
             loop.stop()
             raise
         self._loop = loop
-        self._journaled = JournaledSession(
-            self._session, self._portal, self.initiator_name, self.isid, is_retrying=self._retries_unit_attention
-        )
+        self._journaled = self._make_executor()
+        self._reported_block_size = 0
 
         try:
             if callable(self._clear_unit_attention):
                 self._clear_unit_attention(self)
             elif self._clear_unit_attention:
                 loop.run(execute_with_ua_retry(self._journaled, self._lun, _TEST_UNIT_READY, b"", 0, self._timeout))
+                if self._given_block_size is None:
+                    with suppress(CheckCondition, ScsiStatusError, SessionError):
+                        self._reported_block_size = loop.run(self._read_block_size(self._journaled))
         except BaseException:
             self.kill()
             raise
+
+    def _make_executor(self) -> JournaledSession:
+        return JournaledSession(
+            self._session, self._portal, self.initiator_name, self.isid, is_retrying=self._retries_unit_attention
+        )
+
+    @property
+    def block_size(self) -> int:
+        """The size of a logical block in bytes. Raises the exceptions of the methods.
+
+        Unless the device was given it, the device reads it when it clears the unit attentions of its login. Failing
+        that, it reads it in a second session, which has unit attentions of its own.
+        """
+        if self._given_block_size is not None:
+            return self._given_block_size() if callable(self._given_block_size) else self._given_block_size
+        if not self._reported_block_size:
+            self._reported_block_size = self._thread.run(self._read_block_size_aside())
+        return self._reported_block_size
+
+    def _guess_block_size(self) -> int:
+        """Return the block size. A disk that refuses READ CAPACITY must still get the test's command, and answer it."""
+        try:
+            return self.block_size
+        except (CheckCondition, ScsiStatusError, SessionError):
+            return _USUAL_BLOCK_BYTES
+
+    async def _read_block_size_aside(self) -> int:
+        isid = _draw_isid()
+        session = await self._connect(isid)
+        try:
+            executor = JournaledSession(session, self._portal, self.initiator_name, isid, is_retrying=True)
+            return await self._read_block_size(executor)
+        finally:
+            await session.logout()
+
+    async def _read_block_size(self, executor: JournaledSession) -> int:
+        outcome = await execute_with_ua_retry(executor, self._lun, *_READ_CAPACITY, self._timeout)
+        _check_status(_READ_CAPACITY.cdb, outcome)
+        if len(outcome.data_in) < 8 or not any(outcome.data_in[4:8]):
+            raise MalformedReply(f"READ CAPACITY(10): the reply [{outcome.data_in.hex(' ')}] has no block size")
+        return int.from_bytes(outcome.data_in[4:8])
 
     def close(self) -> None:
         """Log out. Has no effect if the device is already closed."""
@@ -274,7 +304,8 @@ class Device(DiskCommands):
         After ``timeout`` seconds, the command is aborted with ABORT TASK and CommandTimeout is raised. A lost
         connection raises SessionLost. An invalid argument raises UserError.
         """
-        return self.submit(cdb, read=read, write=write, timeout=timeout, **fields).result()
+        execute = self._prepare(cdb, read, write, timeout, fields)
+        return Reply.from_outcome(self._thread.run(execute(self._journaled)))
 
     async def send_async(
         self,
@@ -285,8 +316,15 @@ class Device(DiskCommands):
         timeout: float | None = None,
         **fields: Field,
     ) -> Reply:
-        """Send a command like :meth:`send`, from a coroutine. Cancelling the coroutine aborts the command."""
-        return await asyncio.wrap_future(self.submit(cdb, read=read, write=write, timeout=timeout, **fields))
+        """Send a command like :meth:`send`, from a coroutine. If that is cancelled, it ends after the abort."""
+        command = self.submit(cdb, read=read, write=write, timeout=timeout, **fields)
+        reply = asyncio.wrap_future(command)
+        try:
+            return await asyncio.shield(reply)
+        except asyncio.CancelledError:
+            reply.add_done_callback(lambda _: reply.cancelled() or reply.exception())  # or asyncio would log it
+            await asyncio.to_thread(command.cancel)
+            raise
 
     def submit(
         self,
@@ -296,19 +334,26 @@ class Device(DiskCommands):
         write: Buffer = b"",
         timeout: float | None = None,
         **fields: Field,
-    ) -> Future[Reply]:
-        """Start a command like :meth:`send`, without waiting. Cancelling the future aborts the command.
+    ) -> PendingCommand:
+        """Start a command like :meth:`send`, without waiting. Return a future that can also abort the command.
 
         Raises UserError for an invalid argument, and SessionLost if the device is closed. The future raises the other
-        errors.
+        errors, and CommandAborted after this device's own reset.
         """
+        execute = self._prepare(cdb, read, write, timeout, fields)
+        return PendingCommand(self._thread, self._make_executor(), execute, self._lun, self._timeout)
+
+    def _prepare(
+        self, cdb: AnyCommand, read: int | None, write: Buffer, timeout: float | None, fields: dict[str, Field]
+    ) -> _Execute:
+        """Check the arguments of :meth:`send`, and return a function that executes the command."""
         if isinstance(write, str | int):
             raise UserError(f"write= must be the data as bytes, such as bytes(512), not {type(write).__name__}")
         if not 0 <= (read or 0) <= _MAX_TRANSFER_BYTES or (read and write):
             raise UserError("give either read=BYTE_COUNT or write=BYTES; no command transfers data in both directions")
 
         if isinstance(cdb, str) and not _HEXADECIMAL.fullmatch(cdb):
-            request = self._build(cdb, read=read, write=bytes(write), **fields)
+            request = build_command(cdb, self._guess_block_size, read=read, write=bytes(write), **fields)
         elif fields:
             raise UserError(f"{min(fields)}= needs the name of a command, such as 'READ(10)'", fix="omit the field")
         elif not isinstance(cdb, SCSICommand):
@@ -316,32 +361,38 @@ class Device(DiskCommands):
         elif read or write:
             raise UserError("a pyscsi command has its own data", fix="omit read= and write=")
         else:
-            return self._thread.submit(_make_reply(partial(self._execute_pyscsi, cdb, timeout)))
-        return self._thread.submit(_make_reply(partial(self._execute, request, timeout)))
+            return partial(self._execute_pyscsi, cdb, timeout)
+        return partial(self._execute, request, timeout)
 
     def execute(self, cmd: Any, en_raw_sense: bool = False) -> None:
         """Execute a pyscsi command and fill in its ``datain`` and ``sense``.
 
         Raises CheckCondition, ReservationConflict or ScsiStatusError unless the status is GOOD. Versions of pyscsi
         after 2.1 pass ``en_raw_sense`` and then also expect the sense data in ``cmd.raw_sense_data``. Raises
-        CommandTimeout after the device's ``timeout``, and SessionLost for a lost connection.
+        CommandTimeout after the device's ``timeout``, SessionLost for a lost connection, and MalformedReply if a READ
+        or WRITE has not transferred exactly its blocks.
         """
-        outcome = self._thread.run(self._execute_pyscsi(cmd))
+        outcome = self._thread.run(self._execute_pyscsi(cmd, None, self._journaled))
         if en_raw_sense:
             cmd.raw_sense_data = bytearray(outcome.sense)
         _check_status(bytes(cmd.cdb), outcome)
 
-    def _run(self, name: str, **arguments: Any) -> bytes:
-        request = self._build(name, **arguments)
-        outcome = self._thread.run(self._execute(request))
-        _check_status(request.cdb, outcome)
-        return bytes(outcome.data_in)
+        # A pyscsi script cannot see the residual, and would take the missing data for zeros.
+        command = identify_command(bytes(cmd.cdb).ljust(2, b"\0"))
+        if outcome.residual and (command.family == "READ" or command in PLAIN_WRITES):
+            expected = len(cmd.datain) or len(cmd.dataout)
+            raise MalformedReply(f"{command}: the transfer has {expected - outcome.residual} bytes, and not {expected}")
 
-    def _build(self, name: str, **arguments: Any) -> ScsiRequest:
-        return build_command(name, lambda: self.block_size, **arguments)
+    def _run(self, name: str, **arguments: Any) -> bytes:
+        return self._run_request(build_command(name, lambda: self.block_size, **arguments))
+
+    def _run_request(self, request: ScsiRequest) -> bytes:
+        outcome = self._thread.run(self._execute(request, None, self._journaled))
+        _check_status(request.cdb, outcome)
+        return outcome.data_in
 
     def task_management(self, function: TaskFunction) -> TaskFunctionResponse:
-        """Send a task management function, and return its response.
+        """Send a task management function, and return its response. The commands that it aborts raise CommandAborted.
 
         Raises UserError for an unknown function, CommandTimeout after the device's ``timeout``, or SessionLost.
         """
@@ -374,26 +425,25 @@ class Device(DiskCommands):
             raise SessionLost("the device is closed")
         return self._loop
 
-    async def _execute(self, request: ScsiRequest, timeout: float | None = None) -> ScsiOutcome:
+    async def _execute(self, request: ScsiRequest, timeout: float | None, executor: JournaledSession) -> ScsiOutcome:
         seconds = self._timeout if timeout is None else timeout
         if self._retries_unit_attention:
-            return await execute_with_ua_retry(self._journaled, self._lun, *request, seconds)
-        return await self._journaled.execute(self._lun, *request, seconds)
+            return await execute_with_ua_retry(executor, self._lun, *request, seconds)
+        return await executor.execute(self._lun, *request, seconds)
 
-    async def _execute_pyscsi(self, command: Any, timeout: float | None = None) -> ScsiOutcome:
-        """Execute a pyscsi command, and fill in its ``datain`` and ``sense``."""
+    async def _execute_pyscsi(self, command: Any, timeout: float | None, executor: JournaledSession) -> ScsiOutcome:
+        """Execute a pyscsi command, fill in its ``datain`` and ``sense``, and correct its decoder."""
         data_out = bytes(command.dataout or b"")  # dataout is None for WRITE SAME with NDOB
-        outcome = await self._execute(ScsiRequest(bytes(command.cdb), data_out, len(command.datain)), timeout)
+        outcome = await self._execute(ScsiRequest(bytes(command.cdb), data_out, len(command.datain)), timeout, executor)
 
-        command.datain[: len(outcome.data_in)] = outcome.data_in
+        command.datain[:] = outcome.data_in.ljust(len(command.datain), b"\0")
         command.sense = bytearray(outcome.sense)
+        replace_decoder(command, outcome.data_in, self._run_request)
         return outcome
 
 
-async def _make_reply(execute: Callable[[], Awaitable[ScsiOutcome]]) -> Reply:
-    outcome = await execute()
-    sense = Sense(outcome.sense) if outcome.sense else None
-    return Reply(ScsiStatus(outcome.status), sense, bytes(outcome.data_in), outcome.residual)
+def _draw_isid() -> bytes:
+    return b"\x80" + secrets.token_bytes(5)  # RFC 7143 §11.12.5: type 10b, "random"
 
 
 def _check_status(cdb: bytes, outcome: ScsiOutcome) -> None:

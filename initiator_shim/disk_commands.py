@@ -10,7 +10,6 @@ from dataclasses import replace
 from enum import IntEnum
 from typing import Any
 
-from pyscsi.pyscsi.scsi_cdb_readcapacity10 import ReadCapacity10
 from pyscsi.utils.converter import decode_bits
 
 from initiator_shim.disk_replies import (
@@ -23,7 +22,6 @@ from initiator_shim.disk_replies import (
     decode_text,
 )
 from initiator_shim.initiator.session_errors import MalformedReply
-from initiator_shim.named_commands import BlockSize
 from initiator_shim.pyscsi_commands import PersistentReserveIn, check_field, encode_fields
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
@@ -57,8 +55,10 @@ class DiskCommands(ABC):
     a value does not fit its field, and SessionError for a timeout, a lost connection or a malformed reply.
     """
 
-    def __init__(self, block_size: int | BlockSize | None) -> None:
-        self._block_size = block_size
+    @property
+    @abstractmethod
+    def block_size(self) -> int:
+        """The size of a logical block in bytes."""
 
     @abstractmethod
     def _run(self, name: str, **arguments: Any) -> bytes:
@@ -71,16 +71,6 @@ class DiskCommands(ABC):
         return _check_length(name, data, length)[:length]
 
     # Data
-
-    @property
-    def block_size(self) -> int:
-        """The size of a logical block in bytes. Unless the device was given it, the first use sends READ CAPACITY."""
-        if self._block_size is None:
-            data = _check_length("READ CAPACITY(10)", self._run("READ CAPACITY(10)"), 8)
-            self._block_size = int(ReadCapacity10.unmarshall_datain(data)["block_length"]) or None
-        if self._block_size is None:
-            raise MalformedReply("READ CAPACITY(10): the block size is 0")
-        return self._block_size() if callable(self._block_size) else self._block_size
 
     def test_unit_ready(self) -> None:
         """Send TEST UNIT READY."""

@@ -23,7 +23,6 @@ def connect(request, pairvol_report):
         # A failed test can have left a persistent reservation.
         disk.send("PERSISTENT RESERVE OUT/REGISTER AND IGNORE EXISTING KEY", service_action_reservation_key=1)
         disk.send("PERSISTENT RESERVE OUT/CLEAR", reservation_key=1)
-        size = disk.block_size
 
     with ExitStack() as devices:
-        yield lambda host: devices.enter_context(Device(url, f"iqn.2026-11.org.example:{host}", block_size=size))
+        yield lambda host: devices.enter_context(Device(url, f"iqn.2026-11.org.example:{host}"))

@@ -54,12 +54,31 @@ def test_data_methods_use_the_block_size_and_the_shortest_cdb(iscsi_array_factor
     assert array.commands[0].cdb[:10] == bytes.fromhex("2a 08 00000007 00 0002 00")
 
 
-def test_device_of_a_script_reads_the_block_size_once_it_needs_it(iscsi_array_factory: ArrayFactory) -> None:
+def test_device_of_a_script_reads_the_block_size_only_at_its_login(iscsi_array_factory: ArrayFactory) -> None:
     array = iscsi_array_factory("8M,block=4096")
     with Device(array.url) as disk:
-        assert {each.name for each in array.commands} == {"TEST UNIT READY"}
+        array.clear_commands()
+        array.unit_attention("capacity data has changed")
+        assert disk.submit("READ(10)").result().sense == "capacity data has changed"
         assert len(disk.read(0) + disk.read(1)) == 8192
-    assert [each.name for each in array.commands].count("READ CAPACITY(10)") == 1
+    assert {each.name for each in array.commands} == {"READ(10)"}
+
+
+def test_block_size_is_read_without_taking_the_first_unit_attention(iscsi_array_factory: ArrayFactory) -> None:
+    array = iscsi_array_factory("8M,block=4096")
+    with Device(array.url, clear_unit_attention=False) as disk:
+        assert disk.send("WRITE(10)", write=bytes(4096)).sense == "UNIT ATTENTION"
+        assert len(disk.send("READ(10)").data) == 4096
+    assert [each.name for each in array.commands if each.isid == disk.isid] == ["WRITE(10)", "READ(10)"]
+
+
+def test_disk_that_refuses_read_capacity_gets_the_command_of_send(iscsi_array: IscsiArray) -> None:
+    iscsi_array.fail(on="any", sense="NOT READY, standby")
+    with Device(iscsi_array.url) as disk:
+        assert disk.send("READ(10)").sense == "standby"
+        assert iscsi_array.commands[-1].name == "READ(10)"
+        with pytest.raises(CheckCondition):
+            assert disk.block_size
 
 
 def test_device_of_a_fixture_has_the_block_size_of_a_later_volume(iscsi_array: IscsiArray) -> None:

@@ -1,13 +1,16 @@
 """The exceptions that ``Device`` raises for SCSI errors, and the comparison of their sense codes."""
 
 import pickle
+from collections.abc import Callable
 
 import pytest
 
 from initiator_shim.device import CheckCondition, ReservationConflict, ScsiStatusError
+from initiator_shim.reply import Reply
 from storage_model.errors import UserError
 from storage_model.standards.scsi_sense import AscAscq, Sense, SenseData, SenseKey, encode_sense
-from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.standards.scsi_target_port_groups import AccessState
+from storage_model.standards.scsi_task import ScsiStatus, TaskFunctionResponse
 
 
 @pytest.mark.parametrize("response_code", [0x70, 0x71, 0x72, 0x73])
@@ -130,3 +133,57 @@ def test_sense_of_an_exception_is_still_bytes_for_pyscsi_scripts() -> None:
 
 def test_status_of_an_exception_is_a_member_of_the_enum() -> None:
     assert ScsiStatusError(0x08).status is ScsiStatus.BUSY
+
+
+GOOD = Reply(ScsiStatus.GOOD, None, b"", 0)
+FAILED = Reply(ScsiStatus.CHECK_CONDITION, Sense(STANDBY), b"", 0)
+
+
+def test_reply_is_true_only_if_it_is_good() -> None:
+    assert GOOD and not FAILED and not Reply(ScsiStatus.BUSY, None, b"", 0)
+    assert len({GOOD, FAILED, Reply(ScsiStatus.GOOD, None, b"", 0)}) == 2
+
+
+@pytest.mark.parametrize(
+    ("code", "name", "other"),
+    [
+        (GOOD.status, "GOOD", "BUSY"),
+        (GOOD.status, "good", "NOT READY"),
+        (FAILED.status, "CHECK CONDITION", "GOOD"),
+        (FAILED.status, "CHECK_CONDITION", ""),
+        (TaskFunctionResponse.COMPLETE, "COMPLETE", "REJECTED"),
+        (Sense(STANDBY).key, "NOT READY", "MEDIUM ERROR"),
+        (AccessState.ACTIVE_NON_OPTIMIZED, "active/non-optimized", "standby"),
+    ],
+)
+def test_code_equals_its_name_and_its_number(code: int, name: str, other: str) -> None:
+    assert (code == name, name == code, code != name, code in (other, name)) == (True, True, False, True)
+    assert (code == other, code != other, code in {int(code)}, code != None) == (False, True, True, True)  # noqa: E711 (tests the operator)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        lambda: bool(FAILED.status),
+        lambda: bool(TaskFunctionResponse.REJECTED),
+        lambda: GOOD.status != "OK",
+        lambda: FAILED.status != "NOT READY",
+        lambda: GOOD != "GOOD",
+        lambda: ScsiStatus.GOOD == GOOD,
+        lambda: GOOD != b"",
+        lambda: FAILED.sense == FAILED,
+        lambda: FAILED.sense != "CHECK CONDITION",
+        lambda: FAILED.sense != ScsiStatus.CHECK_CONDITION,
+        lambda: FAILED.sense != 0x040B,
+        lambda: FAILED.sense != (0x04, 0x0B),
+    ],
+)
+def test_misleading_comparison_raises(line: Callable[[], bool]) -> None:
+    with pytest.raises(UserError):
+        line()
+
+
+def test_part_of_a_sense_code_is_found_by_name_and_by_number() -> None:
+    sense = Sense(STANDBY)
+    assert "not ready" in sense and "04/0B" in sense and "MEDIUM ERROR" not in sense
+    assert sense.startswith("NOT READY") and sense.startswith("2/") and not sense.startswith("6/")

@@ -1,14 +1,16 @@
 """The names that ``pairvol.testing`` exports. [IO]"""
 
-from initiator_shim.device import CheckCondition, Device, Reply, ReservationConflict, ScsiStatusError
+from initiator_shim.device import CheckCondition, Device, ReservationConflict, ScsiStatusError
 from initiator_shim.disk_replies import BlockLimits, Capacity, InquiryData, LbaStatus, Provisioning, Reservation
 from initiator_shim.initiator.session_errors import (
+    CommandAborted,
     CommandTimeout,
     LoginRefused,
     MalformedReply,
     SessionError,
     SessionLost,
 )
+from initiator_shim.pending_command import PendingCommand
 from initiator_shim.pyscsi_commands import (
     PairControlInCommand,
     PairControlOutCommand,
@@ -19,6 +21,7 @@ from initiator_shim.pyscsi_commands import (
     Reserve6,
     Reserve10,
 )
+from initiator_shim.reply import Reply
 from pairvol._factories import ActiveActivePairFactory, ArrayFactory, ArrayPairFactory
 from pairvol._start import start_array
 from storage_model.errors import UserError
@@ -63,6 +66,7 @@ __all__ = [
     "Capabilities",
     "Capacity",
     "CheckCondition",
+    "CommandAborted",
     "CommandFailed",
     "CommandTimeout",
     "CrashState",
@@ -97,6 +101,7 @@ __all__ = [
     "PairState",
     "PairStatus",
     "Pdu",
+    "PendingCommand",
     "PersistentReserveIn",
     "PersistentReserveOut",
     "Port",
