@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from storage_model.options.secret import Secret
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole
 from target.replication.witness.etcd import Etcd
@@ -23,6 +24,8 @@ from target.testing.harness.processes import ROOT, ChildProcess, run_to_end
 from target.testing.harness.waiting import wait_until
 from tests.support.managed_sites import ManagedSites
 from tests.support.pages import page
+from tests.support.witness_process import EtcdProcess
+from tests.support.witnesses import enable_authentication
 
 DEADLINE = 60.0
 
@@ -75,3 +78,30 @@ async def test_etcd_recipe_gives_a_witness_that_survives_the_loss_of_a_member(
         await wait_until(is_protected, within=DEADLINE)
         await sites.berlin.kill()
         await wait_until(has_taken_over, within=DEADLINE)
+
+
+async def test_etcd_with_accounts_accepts_the_certificate_of_the_recipe_and_explains_a_common_name(
+    tmp_path: Path, require_tool: Callable[[str], str]
+) -> None:
+    require_tool("etcd")
+    require_tool("openssl")
+    recipe = list(page("target/docs/witness.md").blocks)[-3].text.replace("192.0.2.11", "127.0.0.1")
+    named = "$new $signed -subj /CN=sites -keyout named.key -out named.crt"
+    done = await run_to_end(["sh", "-ec", f"cd {tmp_path}\n{recipe}\n{named}"], DEADLINE)
+    assert done.status == 0, done
+
+    def present(name: str) -> Credentials:
+        context = ssl.create_default_context(cafile=tmp_path / "ca.crt")
+        context.load_cert_chain(tmp_path / f"{name}.crt", tmp_path / f"{name}.key")
+        return Credentials(context, "pairvol", Secret(b"secret"))
+
+    files = {"cert-file": "etcd.crt", "key-file": "etcd.key", "trusted-ca-file": "ca.crt"}
+    options = (f"--{option}={tmp_path / file}" for option, file in files.items())
+    async with EtcdProcess(tmp_path, *options, "--client-cert-auth", tls=True) as process:
+        endpoint = WitnessEndpoint("127.0.0.1", process.port, tls=True)
+        await enable_authentication(endpoint, present("sites").tls, "secret")
+        async with Etcd([endpoint], present("sites")) as store:
+            assert await store.compare_and_swap("pairvol/mark", None, "1") == "1"
+        async with Etcd([endpoint], present("named")) as store:
+            with pytest.raises(StoreUnreachable, match=r"CommonName of client .* has no common name"):
+                await store.read("pairvol/mark")

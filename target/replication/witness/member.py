@@ -36,6 +36,7 @@ Document: TypeAlias = dict[str, Any]
 NOT_ETCD_MESSAGE = "the response is not from etcd 3.4 or later"
 _MAX_RESPONSE_BYTES = 2 << 20
 """The response size limit, far above any expected response."""
+_MAX_MESSAGE_LENGTH = 300
 _BYTES_PER_TIMEOUT = 64 << 10
 """A request gets its timeout once more for each such amount, because TCP slow start spreads it over round trips."""
 _MAX_TIMEOUTS_PER_TOKEN = 3
@@ -228,11 +229,25 @@ def _parse_response(status: int, text: bytes) -> Document:
         if status == HTTPStatus.OK:
             return document
         if reason := document.get("error") or document.get("message"):
-            message = " ".join(str(reason).split())[:300]
+            message = _make_one_line(str(reason))
             # etcd reports a token that predates a change of its users or roles as an invalid argument.
             needs_login = status == HTTPStatus.UNAUTHORIZED or "auth" in message or "user name is empty" in message
             raise _Rejected(message, needs_login=needs_login)
-    raise _Rejected(f"{NOT_ETCD_MESSAGE}: HTTP status {status}")
+
+    if status == HTTPStatus.OK:
+        raise _Rejected(NOT_ETCD_MESSAGE)
+
+    # etcd refuses a request in plain text if that does not reach its gateway. So does a proxy.
+    message = f"HTTP status {status}: {_make_one_line(text.decode(errors='replace')) or 'no reason given'}"
+    if status == HTTPStatus.NOT_FOUND:
+        message += " (the witness needs etcd 3.4 or later, with enable-grpc-gateway)"
+    elif b"CommonName" in text:
+        message += " (give a client certificate whose subject has no common name, such as /O=sites)"
+    raise _Rejected(message)
+
+
+def _make_one_line(text: str) -> str:
+    return " ".join(text.split())[:_MAX_MESSAGE_LENGTH]
 
 
 def _describe(error: Exception, endpoint: WitnessEndpoint) -> str:

@@ -188,6 +188,22 @@ async def test_invalid_responses_raise_store_unreachable(unused_tcp_port: int) -
                     await store.create_guarded("r", "a", "mark", "1")
 
 
+async def test_etcd_without_its_gateway_is_reported_with_that_setting(
+    tmp_path: Path, require_tool: Callable[[str], str]
+) -> None:
+    require_tool("etcd")
+    async with (
+        EtcdProcess(tmp_path, "--enable-grpc-gateway=false") as process,
+        Etcd([WitnessEndpoint("127.0.0.1", process.port)]) as store,
+    ):
+
+        async def has_answered() -> str:
+            return error if "HTTP status" in (error := await error_of(store)) else ""
+
+        error = await wait_until(has_answered, what="etcd")
+    assert "404 page not found" in error and "enable-grpc-gateway" in error
+
+
 async def test_distant_etcd_with_tls_needs_a_new_login_only_if_the_token_is_invalid(
     stack: AsyncExitStack, tmp_path: Path, require_tool: Callable[[str], str], sent: list[str]
 ) -> None:
