@@ -16,7 +16,7 @@ from storage_model.options.address import is_loopback
 from storage_model.options.broker import Broker
 from storage_model.options.secret import Secret, SecretSource
 from storage_model.process.log_rate_limit import LogRateLimit
-from storage_model.process.pem_files import anonymous_file, read_pem, read_private_key
+from storage_model.process.pem_files import anonymous_file, create_outside_context, read_pem, read_private_key
 from storage_model.process.secret_files import read_secret
 
 _RETRY_SECONDS = 1.0
@@ -153,10 +153,10 @@ def _make_tls_context(broker: Broker) -> ssl.SSLContext:
     key = "ca_file"  # the setting to which an error refers
     try:
         if broker.ca_file is None:
-            context = ssl.create_default_context()
+            context = create_outside_context()
         else:
             with anonymous_file(read_pem(broker.ca_file, broker.key_label(key))) as path:
-                context = ssl.create_default_context(cafile=path)
+                context = create_outside_context(cafile=path)
 
         if broker.certificate_file is not None and broker.private_key_file is not None:
             key = "certificate_file"

@@ -1,6 +1,7 @@
 """Certificates and private keys in PEM files, and their way into OpenSSL. [IO]"""
 
 import os
+import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -31,6 +32,17 @@ def read_private_key(path: str, key_label: str) -> str:
 def _decode_pem(data: bytes) -> str:
     """Return only the ASCII characters, as the ssl module requires. Others can only be in comments (RFC 7468 §2)."""
     return decode_text(data, "ignore").encode("ascii", "ignore").decode()
+
+
+def create_outside_context(*, cafile: str | None = None, cadata: str | None = None) -> ssl.SSLContext:
+    """Return a client context for another program's server, by default with the system's CAs. Raises OSError.
+
+    It accepts the same certificates with each version of Python. The defaults of 3.13 refuse a CA without keyUsage,
+    which ``openssl req -x509`` makes, and those of 3.11 refuse an intermediate CA without its root.
+    """
+    context = ssl.create_default_context(cafile=cafile, cadata=cadata)
+    context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
+    return context
 
 
 @contextmanager

@@ -16,7 +16,7 @@ from storage_model.errors import UserError, did_you_mean
 from storage_model.event_marks import STEP
 from storage_model.options.address import is_loopback
 from storage_model.options.secret import MIN_SECRET_BYTES, Secret
-from storage_model.process.pem_files import read_pem, read_private_key
+from storage_model.process.pem_files import create_outside_context, read_pem, read_private_key
 from storage_model.process.secret_files import read_secret
 from storage_model.process.user_files import open_file, read_limited
 from storage_model.protocol.pair_cdb import name_shim
@@ -232,7 +232,7 @@ def _load_tls_context(config: WitnessConfig) -> ssl.SSLContext:
     try:
         if trusted == "":  # the ssl module would trust the system's CAs instead
             raise ValueError("the CA file is empty")
-        context = ssl.create_default_context(cadata=trusted and trusted.encode("ascii", "ignore").decode())
+        context = create_outside_context(cadata=trusted and trusted.encode("ascii", "ignore").decode())
         if own is not None:
             load_key_pair(context, own)
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
