@@ -177,8 +177,11 @@ async def check_image_settings(config: VolumeConfig, array: ArrayConfig) -> None
         raise UserError(problem, fix="change the setting before you start the array")
 
 
-async def measure_backend(config: VolumeConfig, array: ArrayConfig) -> int:
-    """Return the size in bytes of an existing file, device, NBD export or RBD image. Raises UserError."""
+async def measure_backend(config: VolumeConfig, array: ArrayConfig, *, is_raw: bool = False) -> int:
+    """Return the size in bytes of an existing file, device, NBD export or RBD image. Raises UserError.
+
+    ``is_raw`` is as for ``probe_file``.
+    """
     if config.rbd is not None:
         from target.ceph.gateway import measure_image  # see import_deferred_modules
 
@@ -196,7 +199,7 @@ async def measure_backend(config: VolumeConfig, array: ArrayConfig) -> int:
     probe = partial(
         probe_file, path, None, config.block_length, read_only=config.write_protected, is_thin=True, is_served=True
     )
-    _, size_bytes = await access_store(path, probe)
+    _, size_bytes = await access_store(path, partial(probe, is_raw=is_raw))
     return size_bytes
 
 

@@ -130,6 +130,13 @@ def _check_is_raw(descriptor: int, path: Path, *, has_right_size: bool) -> None:
     check_raw_header(os.pread(descriptor, SIGNATURE_BYTES, 0), path)
 
 
+def declare_raw(path: Path) -> None:
+    """Give an existing file its volume ID, so that it opens whatever its hosts have written. Raises UserError."""
+    if path.is_file():
+        with open(open_descriptor(path, create=False, read_only=True), "rb") as file:
+            ensure_volume_id(file.fileno(), path, new=False)
+
+
 def lock_and_size(
     descriptor: int,
     path: Path,
@@ -139,10 +146,11 @@ def lock_and_size(
     read_only: bool,
     *,
     should_lock: bool = True,
+    is_raw: bool = False,
 ) -> int:
     """Lock the file, then set or validate its size and return it. Locking first protects another array's file.
 
-    Raises UserError.
+    ``is_raw`` is as for :func:`probe_file`. Raises UserError.
     """
     status = os.fstat(descriptor)
     if stat.S_ISBLK(status.st_mode):
@@ -165,8 +173,9 @@ def lock_and_size(
         lock_against_qemu(descriptor, path, read_only=read_only)
 
     current_bytes = os.fstat(descriptor).st_size  # again, because it may have changed before the lock
-    with suppress(OSError):  # an unreadable file is still served, and its hosts get the read errors
-        _check_is_raw(descriptor, path, has_right_size=size_bytes in (None, current_bytes))
+    if not is_raw:
+        with suppress(OSError):  # an unreadable file is still served, and its hosts get the read errors
+            _check_is_raw(descriptor, path, has_right_size=size_bytes in (None, current_bytes))
 
     # Only an empty file is resized. Any other must have the volume's size already.
     if current_bytes == 0 and create and size_bytes is not None:
@@ -217,12 +226,19 @@ def preallocate(descriptor: int, path: Path, size_bytes: int, new: bool) -> None
 
 
 def probe_file(
-    path: Path, size_bytes: int | None, block_length: int, *, read_only: bool, is_thin: bool, is_served: bool
+    path: Path,
+    size_bytes: int | None,
+    block_length: int,
+    *,
+    read_only: bool,
+    is_thin: bool,
+    is_served: bool,
+    is_raw: bool = False,
 ) -> tuple[str, int]:
     """Check that ``FileVolume.open`` would succeed, but create and change nothing. Raises UserError.
 
     Returns the volume ID, or "" if the file has none yet, and the size in bytes. If ``is_served``, a running array may
-    have locked the file.
+    have locked the file. If ``is_raw``, the file may start like a container, and needs :func:`declare_raw` later.
     """
     # A missing or empty file would be created, which needs permission, and space unless it is thin.
     can_create = size_bytes is not None and not read_only and not is_block_device(path) and not is_missing_device(path)
@@ -243,7 +259,7 @@ def probe_file(
     )
     try:
         size_bytes = lock_and_size(
-            descriptor, path, size_bytes, block_length, create=False, read_only=read_only, should_lock=not is_served
+            descriptor, path, size_bytes, block_length, False, read_only, should_lock=not is_served, is_raw=is_raw
         )
         if is_block_device(path):
             return device_volume_id(os.fstat(descriptor).st_rdev), size_bytes

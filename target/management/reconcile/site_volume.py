@@ -45,7 +45,7 @@ from target.replication.control.control import PairControl
 from target.replication.replica import divergence, quorum_state
 from target.volumes.companion_files import is_taken
 from target.volumes.content_samples import ContentRecord
-from target.volumes.file_opening import probe_file
+from target.volumes.file_opening import declare_raw, probe_file
 from target.volumes.file_volume import FileVolume
 from target.volumes.network_volume import NetworkVolume
 from target.volumes.private_files import adopt_file, check_can_be_private
@@ -148,14 +148,16 @@ class SiteVolume:
             return await self._choose_unused_store(place, settings)
         return Store(file=str(await self.choose_file(settings, None)))
 
-    async def choose_file(self, settings: VolumeSettings, requested: str | None, *, is_read_only: bool = False) -> Path:
+    async def choose_file(
+        self, settings: VolumeSettings, requested: str | None, *, is_read_only: bool = False, is_raw: bool = False
+    ) -> Path:
         """Return the usable absolute path for a new volume: ``requested``, or else an unused one."""
         place = DefaultStore(self._reloader.record.default_store.directory)
         path = Path(requested or (await self._choose_unused_store(place, settings)).location)
         if (owner := self.list_locations().get(str(path))) is not None:
             raise UserError(f"{path} is the file of volume {owner}", fix="choose another file")
         await access_store(path, partial(check_not_reserved, self._array.config, self.name, path))
-        volume_id = await access_store(path, partial(_probe_new_file, path, settings, is_read_only))
+        volume_id = await access_store(path, partial(_probe_new_file, path, settings, is_read_only, is_raw))
         await self._array.storage.served_files.check_not_copy(path, volume_id, self.name, self._reloader.config.volumes)
         return path
 
@@ -176,11 +178,15 @@ class SiteVolume:
         *,
         is_hidden: bool,
         is_read_only: bool = False,
+        is_raw: bool = False,
     ) -> None:
         """Add a volume, with its pair if it has an ``origin``.
 
-        Set ``is_hidden`` if the volume's WWID will change, so that hosts never see the store's original WWID.
+        Set ``is_hidden`` if the volume's WWID will change, so that hosts never see the store's original WWID. Set
+        ``is_raw`` to serve its file even if that starts like a container.
         """
+        if is_raw and store.file is not None:
+            await access_store(Path(store.file), partial(declare_raw, Path(store.file)), CHANGE_TIMEOUT_SECONDS)
         record = VolumeRecord(settings, store, origin=origin, is_write_protected=is_read_only)
         if is_hidden:
             is_new = not await store_exists(make_absolute(store, self.base))
@@ -476,11 +482,17 @@ def find_store(volume: VolumeConfig, base: Path) -> Store | None:
     return None if store == Store() else make_absolute(store, base)
 
 
-def _probe_new_file(path: Path, settings: VolumeSettings, is_read_only: bool) -> str:
+def _probe_new_file(path: Path, settings: VolumeSettings, is_read_only: bool, is_raw: bool) -> str:
     """Return the volume ID of ``path``, or "". Blocks; raises UserError unless a new volume could use it."""
     size_bytes = settings.size_bytes
     volume_id, _ = probe_file(
-        path, size_bytes, settings.block, read_only=is_read_only, is_thin=settings.is_thin, is_served=False
+        path,
+        size_bytes,
+        settings.block,
+        read_only=is_read_only,
+        is_thin=settings.is_thin,
+        is_served=False,
+        is_raw=is_raw,
     )
     if not is_read_only:
         check_can_be_private(path)

@@ -66,6 +66,11 @@ async def fit_to_stores(
     return replace(settings, size_bytes=size_bytes, is_thin=settings.is_thin and can_be_thin)
 
 
+def _is_migrated(request: VolumeAddRequest) -> bool:
+    """Return True if the file was a LUN of another target, so that each of its bytes is the data of hosts."""
+    return parse_identity(request) is not None
+
+
 async def _is_on_device(request: VolumeAddRequest) -> bool:
     if request.file is None:
         return False
@@ -105,7 +110,7 @@ async def _fit_second_device(
 
     if device_bytes > size_bytes:
         content = await probe_file_data(Path(request.file), volume.settings.block)
-        if content is Content.DATA or parse_identity(request) is not None:
+        if content is Content.DATA or _is_migrated(request):
             keep = f"to keep it, remove that volume, and add it with {own} and --local on a larger store"
             fix = f"{keep}; otherwise erase the device with {advise_erase(request.file)}"
             raise UserError(f"{problem}, which would cut off the device's data", fix=fix)
@@ -133,7 +138,7 @@ async def _find_size(
 
     if sites[0].facts.volume is None and (request.file or wanted.remote_url):
         is_needed = request.nbd is None or choose_mode(context, request) is not Mode.LOCAL
-        return await measure_backend(wanted, context.array.config) if is_needed else 0
+        return await measure_backend(wanted, context.array.config, is_raw=_is_migrated(request)) if is_needed else 0
     for _, volume in list_replicas(sites):
         return volume.settings.size_bytes
 
@@ -163,7 +168,8 @@ async def choose_own_store(
     """
     volume = open_volume(context, request.name)
     if request.file is not None:
-        path = await volume.choose_file(settings, request.file, is_read_only=request.write_protected)
+        is_raw = _is_migrated(request)
+        path = await volume.choose_file(settings, request.file, is_read_only=request.write_protected, is_raw=is_raw)
         return await _examine_file(path, settings), Store(file=str(path))
 
     if request.nbd is None and request.rbd is None:

@@ -384,7 +384,7 @@ async def replicate(change: CatalogChange, name: str, addition: Addition) -> Non
             await site.run(drop_registrations, _DeadHostsRequest(name, addition.dead_hosts))
     with change.context.job.protected():
         if addition.own_store is not None:  # paths stay out of the catalog, so the reconciler adopts this store
-            await volume.create(entry.settings, addition.own_store, is_hidden=True)
+            await volume.create(entry.settings, addition.own_store, is_hidden=True, is_raw=bool(addition.identity))
         await import_identity(change.context, name, addition.identity)
 
     # The undo below needs the state from before the commit.

@@ -134,12 +134,33 @@ async def removed_file_cannot_return_with_a_wwid_that_is_in_use(profile: Path, w
     assert reply.status == 2 and "successor.raw" in reply.error, reply
 
 
+async def container_that_a_host_has_written_is_served_as_it_is(profile: Path, world: World) -> None:
+    berlin = world.sites["berlin"]
+    for name, header, options, mode in (
+        ("image", b"QFI\xfb\0\0\0\3", f"--identity {profile}", "--active-active"),
+        ("archive", bytes(257) + b"ustar", "1M --wwid 3600000000000000008173f1c2a8ad02e", "--local"),
+    ):
+        file = berlin.disk.root / f"{name}.raw"
+        file.write_bytes(data := header.ljust(1 << 20, b"d"))
+        await world.must(format_add(world, f"{options} --dry-run", name, mode))
+        assert "importing.md" in (await world.pairvol(format_add(world, "", name, mode))).error
+
+        await world.must(format_add(world, options, name, mode))
+        await berlin.stop()
+        await berlin.start_and_wait()
+        await asyncio.sleep(SETTLE_SECONDS)
+        assert await read_names(world) and file.read_bytes() == data
+        assert "offline" not in await world.must(f"volume list {name}")
+        await world.must(f"volume remove {name} --force")
+
+
 @pytest.mark.parametrize(
     "scenario",
     [
         identity_survives_restarts_and_restores_that_keep_the_wwid,
         other_data_gets_no_name_of_the_disk_until_it_is_added_again,
         wrong_identity_is_refused,
+        container_that_a_host_has_written_is_served_as_it_is,
         removed_file_cannot_return_with_a_wwid_that_is_in_use,
     ],
 )
