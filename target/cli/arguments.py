@@ -1,6 +1,7 @@
 """The parser of ``pairvol``, which imports and declares only the commands of the first word. [IO]"""
 
 import argparse
+import re
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from pathlib import Path, PurePath
@@ -33,7 +34,8 @@ exit status (health, run and cci have their own; see their --help):
   130  Ctrl-C
 """
 _INFORMATION_FLAGS = ("-h", "--help", "--version")
-_FLAGS_WITHOUT_VALUE = (*_INFORMATION_FLAGS, "--json", "--force", "--dry-run")
+_FLAGS_WITHOUT_VALUE = (*_INFORMATION_FLAGS, "--json", "--force", "--dry-run", "--script")
+_SCRIPT_OPTION = re.compile(r"--?s[ckr][cript]{1,5}s?(=.*)?")
 
 
 class _PrintVersion(argparse.Action):
@@ -68,6 +70,16 @@ def parse_arguments(arguments: Sequence[str], program: str = "pairvol") -> argpa
     from target.cli.command_advice import explain_command  # imported lazily: a valid command does not need it
 
     raise UsageError(explain_command(words), USER_ERROR)
+
+
+def is_for_shell(arguments: Sequence[str]) -> bool:
+    """Return True if the command line, which may be invalid, asks for a script. A shell then reads the output.
+
+    A misspelt ``--script`` counts too. The arguments of ``pairvol run`` may be those of another program.
+    """
+    words, rest = _split_words(arguments)
+    has_option = any(_SCRIPT_OPTION.fullmatch(each) for each in rest)
+    return has_option and words != ["run"] and not set(rest).intersection(_INFORMATION_FLAGS)
 
 
 def _parse_command(command: Command, arguments: list[str]) -> argparse.Namespace:

@@ -151,13 +151,10 @@ def advise_reattach(host: str, volumes: Iterable[str]) -> Advice:
 
 
 def format_setup_line(host: str = "IQN", volumes: Sequence[str] = ()) -> str:
-    """Return the command line that sets up a Linux host, and first gives it ``volumes``.
-
-    Without the ``echo``, the line would succeed if pairvol fails.
-    """
+    """Return the command line that sets up a Linux host, and first gives it ``volumes``."""
     if volumes:
-        return format_command("(pairvol host set {} --volume {} --script || echo exit 1) | ssh HOST sh", host, volumes)
-    return format_command("(pairvol host set {} --script || echo exit 1) | ssh HOST sh", host)
+        return format_command("pairvol host set {} --volume {} --script | ssh HOST sh", host, volumes)
+    return format_command("pairvol host set {} --script | ssh HOST sh", host)
 
 
 def list_replacement_steps(old_wwids: Mapping[str, str], hosts: Iterable[str]) -> Iterator[str]:

@@ -37,7 +37,7 @@ is not given. --group adds the volumes that the group has now.
 This line sets up a Linux host, on which each volume then is /dev/pairvol/NAME. Repeat it after a volume is added, grown
 or restored. If the host is this machine, omit "ssh HOST".
 
-  (pairvol host add IQN --volume VOLUME --script || echo exit 1) | ssh HOST sh
+  pairvol host add IQN --volume VOLUME --script | ssh HOST sh
 
 A host that gets an active/passive quorum disk needs --near, and pairvol itself, which runs its shim.
 

@@ -92,7 +92,7 @@ def _list_advice(installation: Installation, site: str, finding: dict[str, Any],
     for fix in finding["fixes"]:
         condition = fix["condition"]
         # The hosts of a drill attach their volumes without the setup script.
-        command = re.sub(r"^\((pairvol .*) --script .*", r"\1", fix["command"])
+        command = re.sub(r"^(pairvol .*) --script .*", r"\1", fix["command"])
         holds = installation.judge_advice(condition, command)
         if holds is None:
             holds = _holds(installation, condition, len(sources) == 1, lost_site)

@@ -84,7 +84,7 @@ async def scan(session: IscsiSession, lun: int = DATA_LUN) -> IscsiSession:
 
 async def follow_setup(cluster: QuorumSites, site: str, name: str) -> str:
     """Run the part of the advised setup of the node ``name`` that belongs to the array, and return the script."""
-    advice = await until_health(cluster, site, rf"To set up {name}, .*: \(pairvol (.* --script) .* ssh HOST sh")
+    advice = await until_health(cluster, site, rf"To set up {name}, .*: pairvol (.* --script) .* ssh HOST sh")
     return await cluster.run(advice[1], site)
 
 

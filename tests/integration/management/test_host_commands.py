@@ -131,17 +131,17 @@ async def test_set_prints_the_setup_line_and_is_logged_as_itself(sites: HandWrit
     await manage(sites.a.state, "host add", name=NODE, volumes=["db"])
     output = (await local_cli(sites.a.state, "host", "set", NODE, "--new-secret")).output
     assert "Existing sessions stay logged in" in output
-    assert output.endswith(f"\n(pairvol host set {NODE} --script || echo exit 1) | ssh HOST sh\n")
+    assert output.endswith(f"\npairvol host set {NODE} --script | ssh HOST sh\n")
     assert f"host set {NODE} (new_secret) by" in (await local_cli(sites.a.state, "events")).output
 
 
-async def test_script_option_prints_a_script_or_nothing(sites: HandWrittenSites) -> None:
+async def test_script_option_prints_a_script_that_sets_up_or_fails(sites: HandWrittenSites) -> None:
     for option in ("--dry-run", "--volume=missing"):
         refused = await local_cli(sites.a.state, "host", "add", NODE, "--script", option)
-        assert (refused.status, refused.output) == (2, "")
+        assert refused.status == 2 and re.sub(" #.*", "", refused.output) == "{\nexit 1\n}\n"
 
     script = (await local_cli(sites.a.state, "host", "add", NODE, "--volume", "db", "--script")).output
-    assert script.startswith("(") and script.endswith("\n)\n")
+    assert script.startswith("{") and script.endswith("\nset_up_host </dev/null\n)\n}\n")
     assert (await local_cli(sites.a.state, "host", "set", NODE, "--script")).output == script
 
 

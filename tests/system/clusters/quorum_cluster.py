@@ -34,7 +34,7 @@ _NODE_PACKAGES = (
     *("systemd", "dbus", "udev", "kmod", "iproute2", "procps", "e2fsprogs", "sg3-utils", "libxml2-utils"),
 )
 SERVER_PACKAGES = ("lvm2", "mdadm", "fdisk", "xfsprogs")
-_SETUP_LINE = re.compile(r"\((pairvol .* --script) \|\| echo exit 1\)(.*)")
+_SETUP_LINE = re.compile(r"(pairvol .* --script)( +\|.*)")
 
 Report = Callable[[str, object], None]
 """pytest's ``record_property``, whose names and values are printed at the end of the run."""

@@ -45,9 +45,7 @@ STACKED_DEVICES = {
     """,
 }
 """The commands that create /dev/NAME, a device without WRITE ZEROES."""
-SET_UP_HOST = (
-    "(pairvol host add $(grep ^Init /etc/iscsi/initiatorname.iscsi) --volume {} other --script || echo exit 1) | sh"
-)
+SET_UP_HOST = "pairvol host add $(grep ^Init /etc/iscsi/initiatorname.iscsi) --volume {} other --script | sh"
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

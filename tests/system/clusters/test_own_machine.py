@@ -101,9 +101,7 @@ async def test_rule_ends_with_its_volume(machine: Node) -> None:
 
 async def test_host_on_the_arrays_machine_writes_until_its_shutdown(machine: Node) -> None:
     wwid = PLACEHOLDERS["WWID"].findall(await machine.run("pairvol volume add shop 64M"))[0]
-    await machine.run(
-        "(pairvol host add $(grep ^Init /etc/iscsi/initiatorname.iscsi) --volume shop --script || echo exit 1) | sh"
-    )
+    await machine.run("pairvol host add $(grep ^Init /etc/iscsi/initiatorname.iscsi) --volume shop --script | sh")
     await machine.run(f"""
         udevadm wait --timeout=60 /dev/mapper/{wwid}
         mkfs.ext4 -q /dev/mapper/{wwid}

@@ -119,7 +119,7 @@ class ArrayMachine:
 
 def parse_setup_line(text: str) -> tuple[str, str] | None:
     """Return the array's command and the host's name, if ``text`` is a line that sets up a host through ssh."""
-    line = re.fullmatch(r"\((.* --script) +\|\| +echo exit 1\) +\| +ssh (\w+) sh", text)
+    line = re.fullmatch(r"(.* --script) +\| +ssh (\w+) sh", text)
     return (line[1], line[2]) if line else None
 
 

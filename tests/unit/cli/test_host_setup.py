@@ -10,7 +10,7 @@ import pytest
 from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.options.token import ShimToken
-from target.api.commands.hosts import HostAddResult, HostPaths, HostShim, HostVolume, Portal, format_setup_line
+from target.api.commands.hosts import HostAddResult, HostPaths, HostShim, HostVolume, Portal
 from target.catalog.catalog import Account
 from target.cli.host_setup.script import format_script
 
@@ -46,10 +46,6 @@ def test_truncated_script_does_nothing_and_fails() -> None:
     for length in (*range(1, len(script), 499), len(script) - 1):
         result = run_sh(script[:length])
         assert result.returncode and not result.stdout, length
-
-
-def test_line_fails_if_pairvol_fails() -> None:
-    assert run_sh(f'pairvol() {{ return 2; }}; ssh() {{ "$2"; }}; {format_setup_line()}').returncode == 1
 
 
 def test_script_for_another_host_names_the_failed_step() -> None:
