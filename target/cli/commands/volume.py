@@ -264,10 +264,24 @@ def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
     return join_lines(lines)
 
 
+def _note_manual_failover(result: VolumeResult) -> list[str]:
+    """Return a line if the group has no automatic failover. For a quorum disk, the array's warning says that."""
+    if result.mode is not Mode.ACTIVE_PASSIVE or result.fence == Fence.AUTO or (result.quorum and result.warning):
+        return []
+    command = format_command("pairvol volume set {} --auto-failover", result.group)
+    return [escape_controls(f"note: group {result.group} does not fail over by itself; to change that, run {command}")]
+
+
+def _format_changed(args: argparse.Namespace, result: VolumeResult) -> str:
+    notes = [] if args.mode is None else _note_manual_failover(result)
+    return "\n".join([_format_volume(result, "changed", "is unchanged"), *notes])
+
+
 def _format_added(args: argparse.Namespace, result: VolumeResult) -> str:
     lines = [_format_volume(result, "added", "exists")]
     if args.wwid and result.is_changed:
         lines.append("warning: the disk's by-id links without this WWID change; --identity would keep them all")
+    lines += _note_manual_failover(result)
     if result.read_delay_seconds is not None:
         lines += [
             f"note: each read waits for the other site, a round trip of {1000 * result.read_delay_seconds:.1f} ms",
@@ -430,13 +444,11 @@ COMMANDS = [
         replaced_options=_MODE_ADVICE | _SIZE_ADVICE | _TEST_SETTING_ADVICE | _ENCRYPTION_ADVICE | _IDENTITY_ADVICE,
     ),
     array_command(VOLUME_LIST, "list the volumes of this site", _format_list, _add_list_arguments, sites=SiteRule.ANY),
-    array_command(
-        VOLUME_SET,
+    choosing_command(
+        VOLUME_SET.name,
         "start or stop replicating a volume, or change its mode, group, failover or tuning",
-        lambda result: _format_volume(result, "changed", "is unchanged"),
+        lambda args: Call(VOLUME_SET, partial(_format_changed, args), _build_set_request, _get_exit_status),
         _add_set_arguments,
-        _build_set_request,
-        exit_status=_get_exit_status,
         epilog=_SET_EPILOG,
         replaced_options=_MODE_ADVICE | {SURPLUS_WORD: _MODES},
     ),

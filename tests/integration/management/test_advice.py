@@ -70,7 +70,17 @@ async def test_short_name_selects_a_host_unless_it_is_ambiguous(berlin: ManagedS
 
 async def test_active_passive_volume_reports_the_end_of_its_copy(berlin: ManagedSite) -> None:
     assert "in sync" not in await succeed(berlin, "volume add db 1M --local")
-    assert (await succeed(berlin, "volume set db --active-passive")).endswith("in sync: both sites have all data\n")
+    assert "\nin sync: both sites have all data\n" in await succeed(berlin, "volume set db --active-passive")
+
+
+async def test_active_passive_group_without_automatic_failover_says_how_to_get_it(berlin: ManagedSite) -> None:
+    note = "note: group shop does not fail over by itself; to change that, run pairvol "
+    added = await succeed(berlin, "volume add db 1M --active-passive --group shop")
+    await succeed(berlin, "volume add logs 1M --local")
+    assert note in await succeed(berlin, "volume set logs --active-passive --group shop")
+
+    assert "automatic failover" in await succeed(berlin, added.partition(note)[2].strip())
+    assert "does not fail over" not in await succeed(berlin, "volume add wal 1M --active-passive --group shop")
 
 
 async def test_command_that_lacks_force_is_recorded_as_refused(berlin: ManagedSite) -> None:
