@@ -509,7 +509,14 @@ async def test_upgrade_keeps_the_service_running_and_removal_keeps_the_data(mach
     machine.run(f"systemctl restart {ARRAY}; {init_command(port).partition(' --link-port')[0]}")
     assert machine.show(ARRAY, "Description").endswith(" 2")  # --systemd has written the unit of the new package
     await assert_data(port)
-    machine.run(f"sudo {SOURCE}/scripts/install --uninstall", user=USER)
+
+    uninstall = f"sudo {SOURCE}/scripts/install --uninstall"
+    refused = machine.attempt(uninstall, user=USER)
+    assert refused.returncode == 2 and f"run sudo systemctl stop {ARRAY.removesuffix('.service')}," in refused.stderr
+    await assert_data(port)
+    machine.run(f"pairvol --version; systemctl stop {ARRAY}")
+    remains = machine.run(uninstall, user=USER)
+    assert "  /var/lib/pairvol: " in remains and "the user pairvol," in remains
     assert machine.show(ARRAY, "ActiveState") == "inactive"
     assert machine.run("find /usr/local /etc/systemd -name '*pairvol*'") == ""
     assert (machine.root / "srv/kept.img").read_bytes().startswith(DATA)
