@@ -25,6 +25,7 @@ _ScheduleT = TypeVar("_ScheduleT", bound="Schedule")
 
 SCHEDULE = "schedule"
 BACKUP = "backup"
+_GRANT_SITE = "group-grant"
 
 
 def name_entry(kind: str, name: str) -> str:
@@ -128,6 +129,20 @@ class VolumeMapping(NamedTuple):
     volume: str
 
 
+class GroupGrant(NamedTuple):
+    """A host's right to the volumes that join a group of one site (``target.catalog.grants``).
+
+    It is stored as a mapping with an impossible site and volume. It is therefore merged and revoked like any mapping,
+    also by release 0.6.0, and gives no access by itself.
+    """
+
+    site: str
+    group: str
+
+    def as_mapping(self) -> VolumeMapping:
+        return VolumeMapping(_GRANT_SITE, f"{self.site}/{self.group}")
+
+
 class Host(Stored, frozen=True):
     """The settings of an initiator at both sites. Without ``addresses``, it may log in from any address."""
 
@@ -139,9 +154,22 @@ class Host(Stored, frozen=True):
     chap: Account | None = None
     mutual: Account | None = None
 
+    @property
+    def volume_mappings(self) -> frozenset[VolumeMapping]:
+        """The ``mappings`` that are not grants."""
+        return frozenset(each for each in self.mappings if each.site != _GRANT_SITE)
+
+    @property
+    def grants(self) -> set[GroupGrant]:
+        names = (each.volume.partition("/") for each in self.mappings if each.site == _GRANT_SITE)
+        return {GroupGrant(site, group) for site, _, group in names}
+
+    def without_grants(self, grants: Collection[GroupGrant]) -> "Host":
+        return replace(self, mappings=self.mappings - {each.as_mapping() for each in grants})
+
     def loses_access(self, after: "Host | None") -> bool:
         """Return True if the settings ``after`` may take anything from the host."""
-        if after is None or self.mappings - after.mappings or after.is_read_only > self.is_read_only:
+        if after is None or self.volume_mappings - after.mappings or after.is_read_only > self.is_read_only:
             return True
         return after.chap not in (None, self.chap) or after.addresses not in ((), self.addresses)
 

@@ -213,7 +213,7 @@ def _derive_pair(name: str, volume: VolumeRecord) -> PairConfig:
 def derive_access_rules(catalog: Catalog, serial: str) -> Iterator[AccessConfig]:
     """Yield the rules for the hosts at the array ``serial``, which is "" for a single array that has generated it."""
     for name, host in sorted(catalog.hosts.items()):
-        own_serial = serial or next((each.site for each in host.mappings), host.near)
+        own_serial = serial or next((each.site for each in host.volume_mappings), host.near)
         yield AccessConfig(
             origin=Origin(f"host {name}", option_names={}),
             initiator=name,

@@ -24,7 +24,10 @@ def expand_short_name(text: str, known: Collection[str]) -> str | None:
 
 
 class HostAddRequest(Request, frozen=True):
-    """The volumes to add to the initiator ``name``. A setting that is None or empty keeps its value."""
+    """The volumes to add to the initiator ``name``. A setting that is None or empty keeps its value.
+
+    A group, also one among ``volumes``, includes the volumes that join it later.
+    """
 
     name: str
     volumes: tuple[str, ...] = ()
@@ -99,13 +102,16 @@ class HostAddResult(Message, frozen=True):
     """The host's shim, if it can write an active/passive quorum disk and its site is connected."""
     has_stale_shim_login: bool = False
     """True if the command has moved the host's shim to the other site, or has made the host read-only."""
+    groups: tuple[str, ...] = ()
+    """The groups whose later volumes the host gets too."""
 
 
 class HostRemoveRequest(Request, frozen=True):
-    """The ``volumes`` to take from the initiator ``name``. Without any, the host is removed."""
+    """The ``volumes`` and ``groups`` to take from the initiator ``name``. Without any, the host is removed."""
 
     name: str
     volumes: tuple[str, ...] = ()
+    groups: tuple[str, ...] = ()
 
 
 class HostRemoveResult(Message, frozen=True):
@@ -201,6 +207,8 @@ class ListedHost(Message, frozen=True):
     managed: bool
     """False for a hand-written rule."""
     sessions: int
+    groups: tuple[str, ...] = ()
+    """The groups whose later volumes the host gets too."""
 
 
 class SiteHosts(Message, frozen=True):

@@ -122,6 +122,8 @@ class VolumeResult(VolumeSummary, frozen=True, kw_only=True):
     read_delay_seconds: float | None = None
     """The round trip of the link, if ``volume add`` has found it long, and each read of the volume waits for it."""
     wwid_changes: WwidChanges = WwidChanges()
+    new_hosts: tuple[str, ...] = ()
+    """The hosts that have just got the volume, because they were given its group."""
 
 
 class VolumeGrowRequest(Request, frozen=True):

@@ -32,7 +32,7 @@ from target.runtime.output.blocks import GOOD, WARNING, Cell, Output, Paragraph,
 
 _ADD_EPILOG = """\
 Run this on the machine of either array. Repeating it prints the same secret, adds volumes, and keeps every setting that
-is not given. --group adds the volumes that the group has now.
+is not given. A group includes the volumes that join it later.
 
 This line sets up a Linux host, on which each volume then is /dev/pairvol/NAME. Repeat it after a volume is added, grown
 or restored. If the host is this machine, omit "ssh HOST".
@@ -72,12 +72,14 @@ def _add_common_arguments(parser: argparse.ArgumentParser, volume_help: str) -> 
     )
 
 
+def _add_group_argument(parser: argparse.ArgumentParser, text: str) -> None:
+    parser.add_argument("--group", dest="groups", action="append", default=[], metavar="GROUP", help=text)
+
+
 def _add_add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of ``host add`` and ``host set``."""
     _add_common_arguments(parser, "give the host these volumes or groups")
-    parser.add_argument(
-        "--group", dest="groups", action="append", default=[], metavar="GROUP", help="add this group's volumes"
-    )
+    _add_group_argument(parser, "give the host this group's present and later volumes")
     parser.add_argument("--near", metavar="SITE", help="the host's own site, whose paths it prefers and its shim uses")
     parser.add_argument(
         "--address",
@@ -147,6 +149,8 @@ def _format_settings(host: HostAddResult) -> list[str]:
     for site in host.sites:
         volumes = ", ".join(f"{volume.name} (LUN {volume.lun})" for volume in site.volumes)
         lines.append(f"  volumes at {site.site}: {volumes or 'none'}")
+    if host.groups:
+        lines.append(f"  also gets the later volumes of: {', '.join(host.groups)}")
     for site, portal in list_logins(host):
         lines.append(format_command("  login at {}: -T {} -p {}", site.site, site.target, portal))
     for label, account in (("CHAP", host.chap), ("mutual CHAP", host.mutual)):
@@ -174,6 +178,7 @@ def _format_host(args: argparse.Namespace, host: HostAddResult) -> str:
 
 def _add_remove_arguments(parser: argparse.ArgumentParser) -> None:
     _add_common_arguments(parser, "take only these volumes or groups from the host; its others are not interrupted")
+    _add_group_argument(parser, "take only this group's present and later volumes from the host")
 
 
 def _format_removed(result: HostRemoveResult) -> str:
@@ -246,6 +251,8 @@ def _format_row(name: str, rules: Sequence[tuple[str, ListedHost]]) -> tuple[Cel
 def _describe_rule(host: ListedHost) -> tuple[str, ...]:
     access = ("admin, " if host.admin else "") + ("read-only" if host.read_only else "read-write")
     volumes = "all" if host.volumes is None else ", ".join(host.volumes) or "none"
+    if host.groups:
+        volumes += f" (and later ones of {', '.join(host.groups)})"
     return host.near or "-", access, host.chap, volumes
 
 

@@ -251,6 +251,8 @@ def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
 
     if result.has_new_group:
         lines.append(f"created the new group {result.group}, which has only this volume")
+    if result.new_hosts:
+        lines.append(f"given to the hosts of group {result.group}: {', '.join(result.new_hosts)}")
     lines += result.wwid_changes.list_steps()
 
     if result.state == ARMED:

@@ -40,7 +40,8 @@ from target.api.commands.hosts import (
 )
 from target.api.plan import Loss, LossKind, Plan
 from target.array.portals import list_portals
-from target.catalog.catalog import Account, Catalog, Host, VolumeMapping
+from target.catalog.catalog import Account, Catalog, GroupGrant, Host, VolumeMapping
+from target.catalog.grants import list_granted_groups, without_lapsed_grants
 from target.catalog.groups import Groups, Member
 from target.configuration.access import check_chap_user, parse_network
 from target.configuration.config import check_iqn
@@ -218,6 +219,9 @@ async def _plan_host(change: CatalogChange, sites: Sequence[_SiteFacts], name: s
 
 def _describe_access(name: str, old: Host, new: Host) -> Iterator[str]:
     """Yield an action for each restriction that the host has with the settings ``new``, and for each that ends."""
+    old_groups, new_groups = ({each.group for each in host.grants} for host in (old, new))
+    yield from (f"give {name} the later volumes of group {group}" for group in sorted(new_groups - old_groups))
+    yield from (f"give {name} no later volume of group {group}" for group in sorted(old_groups - new_groups))
     if new.is_read_only or old.is_read_only:
         yield f"make all volumes of {name} {'read-only' if new.is_read_only else 'writable'} for that host"
     if new.addresses:
@@ -277,6 +281,24 @@ def _has_existed(context: Context, name: str) -> bool:
     return any(event.subject == name for event in (*history.local.events, *history.peer_copy.events))
 
 
+def _index_groups(sites: Sequence[_SiteFacts]) -> dict[str, Groups]:
+    return {site.serial: Groups(site.inventory.members) for site in sites}
+
+
+def _select_access(
+    context: Context, sites: Sequence[_SiteFacts], volumes: Collection[str], groups: Collection[str]
+) -> set[VolumeMapping]:
+    """Return the mappings of the named volumes and groups, and the grants of those groups. Raises UserError."""
+    everything = Groups(member for site in sites for member in site.inventory.members)
+
+    # The name of a group is accepted in place of a volume.
+    selected = set(_select_volumes(context, sites, [name for name in volumes if not everything.find_group(name)]))
+    for group in (*groups, *filter(everything.find_group, volumes)):
+        members = set(_select_volumes(context, sites, (), [group]))
+        selected |= members | {GroupGrant(each.site, group).as_mapping() for each in members}
+    return selected
+
+
 def _select_volumes(
     context: Context, sites: Sequence[_SiteFacts], volumes: Collection[str], groups: Collection[str] = ()
 ) -> Iterator[VolumeMapping]:
@@ -284,13 +306,7 @@ def _select_volumes(
 
     If both sites have a volume or group of the same name, the name selects the one at this site.
     """
-    indexes = {site.serial: Groups(site.inventory.members) for site in sites}
-    everything = Groups(member for site in sites for member in site.inventory.members)
-
-    # The name of a group is accepted in place of a volume.
-    groups = [*groups, *filter(everything.find_group, volumes)]
-    volumes = [name for name in volumes if not everything.find_group(name)]
-
+    indexes = _index_groups(sites)
     selected: list[tuple[str, Member]] = []
     for name in groups:
         serial = next((serial for serial, index in indexes.items() if name in index.by_name), None)
@@ -423,9 +439,11 @@ async def add_host(context: Context, request: HostAddRequest) -> HostAddResult:
             raise _explain_unknown_host(name, catalog.hosts)
 
         before = catalog.hosts.get(name)
+        groups = _index_groups(sites)
         host = _merge_settings(context, before, name, request)
-        added = frozenset(_select_volumes(context, sites, request.volumes, request.groups))
-        host = replace(host, mappings=host.mappings | added)
+        if not (added := _select_access(context, sites, request.volumes, request.groups)) <= host.mappings:
+            host = without_lapsed_grants(catalog, host, groups)
+            host = replace(host, mappings=host.mappings | added)
         paths = {site.serial: _select_paths(catalog, host, site) for site in sites}
         shim = _plan_shim(context, name, host, sites, paths)
 
@@ -451,6 +469,7 @@ async def add_host(context: Context, request: HostAddRequest) -> HostAddResult:
         change.absent_site,
         shim,
         has_stale_shim_login=before is not None and _loses_shim(catalog, before, host, sites),
+        groups=list_granted_groups(catalog, host, groups),
     )
 
 
@@ -462,8 +481,9 @@ async def set_host(context: Context, request: HostAddRequest) -> HostAddResult:
 
 @handles(HOST_REMOVE)
 async def remove_host(context: Context, request: HostRemoveRequest) -> HostRemoveResult:
-    """Remove a host, or take some volumes from it."""
+    """Remove a host, or take some volumes or groups from it."""
     name = _check_existing_name(context, request.name)
+    taken = (*request.volumes, *request.groups)
     config = context.reloader.config
     async with changing_catalog(context, needs_peer=False) as change:
         sites = await _inspect(change, name)
@@ -478,9 +498,9 @@ async def remove_host(context: Context, request: HostRemoveRequest) -> HostRemov
         # A mapping can be removed even if no connected site has its volume.
         mappings = frozenset() if before is None else before.mappings
         missing = {each.volume for each in mappings}.difference(*(site.volumes for site in sites))
-        lost = set(_select_volumes(context, sites, set(request.volumes) - missing))
+        lost = _select_access(context, sites, set(request.volumes) - missing, request.groups)
         host = None  # None removes the whole host
-        if before is not None and request.volumes:
+        if before is not None and taken:
             kept = (each for each in mappings - lost if each.volume not in request.volumes)
             host = replace(before, mappings=frozenset(kept))
 
@@ -488,10 +508,10 @@ async def remove_host(context: Context, request: HostRemoveRequest) -> HostRemov
         await change.commit_hosts({name: host})
 
     # A hand-written rule, such as a pattern, may still admit the removed host.
-    rules = () if request.volumes else context.array.portal.access.rules
+    rules = () if taken else context.array.portal.access.rules
     other_rule = next((rule.initiator for rule in rules if rule.matches_name(name)), None)
     changed = () if host == before else tuple(site.site for site in change.sites)
-    return HostRemoveResult(name, request.volumes, changed, other_rule, change.absent_site)
+    return HostRemoveResult(name, taken, changed, other_rule, change.absent_site)
 
 
 @step("host.list", is_read_only=True)
@@ -506,10 +526,13 @@ async def list_rules(context: Context, request: Request) -> SiteHosts:
     )
     in_use = Counter((rule.initiator, rule.addresses) for rule in matched if rule is not None)
 
-    managed = set() if config.state_dir is None else set(context.catalog.version.catalog.hosts)
+    catalog = Catalog() if config.state_dir is None else context.catalog.version.catalog
+    managed = dict(catalog.hosts)
+    groups = {context.array.config.serial: context.array.volumes.groups}
     hosts = []
     for rule in (rule for rule in config.access if rule.initiator != NOBODY):
         by_lun = None if rule.luns is None else tuple(each.name for each in config.volumes if each.lun in rule.luns)
+        host = managed.pop(rule.initiator, None)  # a later rule for the same name is hand-written
         listed = ListedHost(
             rule.initiator,
             volumes=by_lun if rule.volumes is None else rule.volumes,
@@ -518,11 +541,11 @@ async def list_rules(context: Context, request: Request) -> SiteHosts:
             admin=rule.admin,
             chap="mutual" if rule.mutual else "one-way" if rule.chap else "none",
             addresses=tuple(map(str, rule.addresses)),
-            managed=rule.initiator in managed,
+            managed=host is not None,
             sessions=in_use.pop((rule.initiator, rule.addresses), 0),
+            groups=list_granted_groups(catalog, host, groups) if host else (),
         )
         hosts.append(listed)
-        managed.discard(rule.initiator)  # a later rule for the same name is hand-written
     return SiteHosts(context.site, bool(config.access), tuple(hosts))
 
 

@@ -334,7 +334,7 @@ async def test_health_at_the_other_site_is_current_when_a_command_returns(cluste
 
 
 async def test_host_that_can_win_but_lacks_a_volume_of_the_group_is_reported(cluster: QuorumSites) -> None:
-    host = await cluster.add_host("node2", "paris", GROUP)
+    host = await cluster.add_host("node2", "paris", "--volume quorum data")
     await cluster.run(f"host add {host.iqn}-reader --near paris --volume quorum --read-only")
     await cluster.run(f"host add {host.iqn}-backup --near paris --volume data")
     await cluster.run(f"volume add logs 1M --active-passive {GROUP}")

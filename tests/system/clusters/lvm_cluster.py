@@ -54,7 +54,7 @@ async def _add_volume_as_advised(cluster: QuorumCluster, name: str) -> None:
     await cluster.sites.cli(0, "volume", "add", name, "16M", "--group", "shop")
     for node in cluster.nodes:
         read_health = partial(cluster.sites.run, node.site, "health")
-        pattern = f"To set up {node.name}, .*: (.* --volume {name} .*) ssh HOST sh"
+        pattern = f"To set up {node.name}, .*: (.* --script .*) ssh HOST sh"
         await wait_for_output(read_health, pattern, status=1)
         (line,) = re.findall(pattern, (await read_health()).output)
         await cluster.run(Command(node.name, f"{line} sh"))

@@ -13,7 +13,7 @@ from storage_model.shell import format_command
 from target.api.commands.volumes import VolumeAddRequest
 from target.api.plan import Loss, LossKind, Plan
 from target.api.site_facts import name_volume
-from target.catalog.catalog import Creation, Removal, VolumeEntry
+from target.catalog.catalog import Creation, Host, Removal, VolumeEntry
 from target.catalog.settings import Mode, ReadMode, VolumeSettings
 from target.configuration.site_record import Store
 from target.configuration.volumes import Pending
@@ -28,7 +28,7 @@ from target.management.commands.volume.add_stores import (
     plan_filling,
     plan_store,
 )
-from target.management.commands.volume.grouping import plan_membership
+from target.management.commands.volume.grouping import grant_new_member, plan_membership
 from target.management.commands.volume.lun_choice import choose_lun
 from target.management.commands.volume_facts import (
     InspectedSite,
@@ -76,6 +76,8 @@ class Addition:
     identity: DiskIdentity | None
     dead_hosts: tuple[str, ...]
     """The hosts whose registrations the local volumes lose, because a pair cannot inherit them."""
+    hosts: dict[str, Host]
+    """The new settings of the hosts that have a grant of the volume's group."""
 
 
 def check_not_in_catalog(change: CatalogChange, name: str) -> None:
@@ -144,7 +146,13 @@ async def plan_addition(
     plan += Plan((action,), list_read_losses(name, settings))
     if name not in change.catalog.volumes:
         plan += plan_inherited_hosts(change, name, sites, source)
-    return Addition(entry, plan, stores.given, identity, dead_hosts)
+    hosts = grant_new_member(change.catalog, sites, name, settings, is_new=not _is_served(replicas))
+    return Addition(entry, plan, stores.given, identity, dead_hosts, hosts)
+
+
+def _is_served(replicas: Sequence[tuple[InspectedSite, VolumeSurvey]]) -> bool:
+    """Return False if the volume is absent, or only an interrupted ``volume add`` has left it, hidden."""
+    return any(volume.pending not in (Pending.CREATE, Pending.IMPORT) for _, volume in replicas)
 
 
 def list_read_losses(name: str, settings: VolumeSettings, before: ReadMode = ReadMode.CONFIRMED) -> tuple[Loss, ...]:
@@ -390,8 +398,11 @@ async def replicate(change: CatalogChange, name: str, addition: Addition) -> Non
     # The undo below needs the state from before the commit.
     local_group = "" if volume.config is None else volume.config.group or ""
     is_own_file_new = volume.config is not None and volume.config.pending is Pending.CREATE
+    old_hosts = {key: change.catalog.hosts[key] for key in addition.hosts}
     try:
-        await change.commit(lambda catalog: catalog.with_volume(name, entry), name_volume(name), HOSTS)
+        await change.commit(
+            lambda catalog: catalog.with_volume(name, entry).with_hosts(addition.hosts), name_volume(name), HOSTS
+        )
     except Unfinished:
         raise
     except UserError:
@@ -399,6 +410,8 @@ async def replicate(change: CatalogChange, name: str, addition: Addition) -> Non
         if is_new and (volume.control is None or volume.control.replica.role is PairRole.SMPL):
             # The cause of the refusal matters more than a failure here, and volume remove undoes the rest.
             with suppress(UserError), change.context.job.protected():
+                if old_hosts:
+                    await change.commit_hosts(old_hosts)
                 await change.remove_volume(name, replace(entry, removal=_build_undo(entry, local_group)))
                 if addition.own_store is not None:
                     await volume.remove(should_erase=is_own_file_new)

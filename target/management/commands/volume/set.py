@@ -17,6 +17,7 @@ from target.api.commands.volumes import VOLUME_SET, VolumeResult, VolumeSetReque
 from target.api.plan import Loss, LossKind, Plan
 from target.api.site_facts import name_volume
 from target.catalog.catalog import Reconfiguration, Removal
+from target.catalog.grants import list_gaining_hosts
 from target.catalog.groups import Group
 from target.catalog.settings import Mode, VolumeSettings
 from target.catalog.tuning import list_options
@@ -28,6 +29,7 @@ from target.management.commands.volume import outcome, pairing
 from target.management.commands.volume.grouping import (
     apply_request,
     choose_local_group,
+    grant_new_member,
     plan_membership,
     warn_of_manual_failover,
 )
@@ -88,11 +90,18 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
                 f"there is no volume {name} at {context.site}{suggest_name(name, context.array.volumes)}", name
             )
 
+        catalog = change.catalog
         settings = await _change_volume(change, before, request)
+
+        # The hosts of the new group get the volume only once it has joined, so that a failure exposes no data.
+        if hosts := grant_new_member(change.catalog, before, name, settings):
+            await change.commit_hosts(hosts)
+        new_hosts = list_gaining_hosts(catalog, grant_new_member(catalog, before, name, settings))
 
         sites = change.sites[:1] if settings.mode is Mode.LOCAL else change.sites
         result = outcome.describe_result(name, before[: len(sites)], await inspect_sites(sites, name))
 
+    result = replace(result, new_hosts=new_hosts)
     if settings.mode is Mode.LOCAL or _is_only_tuning(request):
         return result
     return await outcome.wait_until_protected(context, warn_of_manual_failover(result, request.fence))
