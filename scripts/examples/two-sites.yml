@@ -2,6 +2,8 @@
 #
 #   ansible-playbook --inventory inventory.ini two-sites.yml
 #
+# Each listed host gets exactly its volumes, or the run fails. No host and no volume is ever removed.
+#
 # pairvol must be installed on both machines. The name of each in the inventory becomes the name of its site:
 #
 #   [first_site]
@@ -68,10 +70,32 @@
       register: volume
       changed_when: volume.rc == 0 and (volume.stdout | from_json).is_changed
 
+    - name: Check that the hosts have only listed volumes
+      ansible.builtin.assert:
+        that: item.volumes is subset(volumes | map(attribute='name') | list)
+        fail_msg: "{{ item.name }} has a name that is not in volumes"
+        quiet: true
+      when: inventory_hostname == first
+      loop: "{{ initiators }}"
+
     - name: Give the hosts their volumes
-      ansible.builtin.command: pairvol host add {{ item.name }} --volume {{ item.volumes | join(' ') }} --json
+      ansible.builtin.command: >-
+        pairvol host add {{ item.name }} {{ '--volume' if item.volumes else '' }} {{ item.volumes | join(' ') }} --json
       when: inventory_hostname == first
       loop: "{{ initiators }}"
       register: initiator
       changed_when: initiator.rc == 0 and (initiator.stdout | from_json).is_changed
       no_log: true # the output has the host's CHAP secret, portals and WWIDs, for a play that configures the host
+
+    # pairvol refuses this while the host is logged in, so that no run takes a disk that is in use.
+    - name: Take the other volumes from the hosts
+      vars:
+        given: "{{ (initiator.results[index].stdout | from_json).sites | map(attribute='volumes') | flatten }}"
+        surplus: "{{ given | map(attribute='name') | difference(item.volumes) }}"
+      ansible.builtin.command: pairvol host remove {{ item.name }} --volume {{ surplus | join(' ') }} --json
+      when: inventory_hostname == first and surplus | length > 0
+      loop: "{{ initiators }}"
+      loop_control:
+        index_var: index
+      register: removal
+      changed_when: removal.rc == 0 and (removal.stdout | from_json).is_changed

@@ -1,6 +1,7 @@
 """The shipped Ansible playbook, on two sites at loopback addresses."""
 
 import asyncio
+import json
 import os
 import re
 import sys
@@ -13,6 +14,7 @@ from target.testing.harness.waiting import wait_until
 from tests.support.managed_sites import ManagedSite
 
 TIMEOUT_SECONDS = 300.0
+NODE = "iqn.1993-08.org.debian:node1"
 
 
 async def start_after_setup(site: ManagedSite) -> None:
@@ -35,7 +37,7 @@ def format_inventory(group: str, site: ManagedSite) -> str:
     return f"[{group}]\n{site.site} ansible_connection=local ansible_become=false {variables}\n"
 
 
-async def test_second_run_of_the_playbook_changes_nothing(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
+async def test_playbook_converges_on_its_variables(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
     berlin = ManagedSite(tmp_path, "berlin")
     paris = ManagedSite(tmp_path, "paris")
     inventory = tmp_path / "inventory.ini"
@@ -46,18 +48,24 @@ async def test_second_run_of_the_playbook_changes_nothing(tmp_path: Path, requir
     environment = f"PATH={tmp_path}:{os.environ['PATH']}", f"ANSIBLE_HOME={tmp_path / 'ansible'}", "LC_ALL=C.UTF-8"
     playbook = require_tool("ansible-playbook"), f"--inventory={inventory}", f"{ROOT}/scripts/examples/two-sites.yml"
 
-    async def count_changes() -> dict[str, str]:
-        done = await run_to_end(["env", *environment, *playbook], TIMEOUT_SECONDS)
+    async def count_changes(*options: str) -> dict[str, str]:
+        done = await run_to_end(["env", *environment, *playbook, *options], TIMEOUT_SECONDS)
         assert done.status == 0, done.output + done.error
         return dict(re.findall(r"^(\w+) +: ok=\d+ +changed=(\d+)", done.output, re.MULTILINE))
+
+    async def list_hosts() -> list[tuple[str, list[str]]]:
+        return [(host["name"], host["volumes"]) for host in (await paris.manage("host list"))["sites"][0]["hosts"]]
 
     starts = [asyncio.create_task(start_after_setup(site)) for site in (berlin, paris)]
     try:
         assert await count_changes() == {"berlin": "3", "paris": "1"}
         await asyncio.gather(*starts)
         assert await count_changes() == {"berlin": "0", "paris": "0"}
-        hosts = (await paris.manage("host list"))["sites"][0]["hosts"]
-        assert [(host["name"], host["volumes"]) for host in hosts] == [("iqn.1993-08.org.debian:node1", ["db"])]
+        assert await list_hosts() == [(NODE, ["db"])]
+
+        without_db = json.dumps({"initiators": [{"name": NODE, "volumes": []}]})
+        assert await count_changes(f"--extra-vars={without_db}") == {"berlin": "1", "paris": "0"}
+        assert await list_hosts() == [(NODE, [])]
     finally:
         for start in starts:
             start.cancel()
