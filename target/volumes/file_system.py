@@ -8,6 +8,7 @@ it lacks them too (glibc before 2.26, musl before 1.2.5), no read counts as cach
 import ctypes
 import errno
 import fcntl
+import mmap
 import os
 import signal
 import stat
@@ -30,7 +31,10 @@ _preadv2 = getattr(_LIBC, "preadv64v2", None) or getattr(_LIBC, "preadv2", None)
 _pwritev2 = getattr(_LIBC, "pwritev64v2", None) or getattr(_LIBC, "pwritev2", None)
 _BufferStart = ctypes.c_char * 0
 
-PAGE_BYTES = 4096
+PAGE_BYTES = mmap.PAGESIZE
+"""The unit of the page cache, which is 16 or 64 KiB on some ARM and POWER machines."""
+FILE_BLOCK_BYTES = 4096
+"""The unit in which a file is searched for data. Callers align their ranges to it, whatever the size of a page."""
 LARGEST_FOLIO_BYTES = 2 << 20
 _CACHESTAT = 451
 """The system call number of cachestat(2) on every architecture, available since Linux 6.5."""
@@ -323,13 +327,13 @@ class FileExtents:
         return extents
 
     def find_allocated(self, extents: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
-        """Return the parts of the page-aligned byte ranges (start, end) that have data, rounded outwards to pages."""
+        """Return the parts of the aligned byte ranges (start, end) with data, rounded outwards to FILE_BLOCK_BYTES."""
         allocated = []
         for position, end in extents:
             while position < end and (start := self._next_data(position)) < end:
                 hole = max(self._next_hole(start), start + 1)  # a concurrent unmap may have removed the data
-                position = min(hole + -hole % PAGE_BYTES, end)
-                allocated.append((start & -PAGE_BYTES, position))
+                position = min(hole + -hole % FILE_BLOCK_BYTES, end)
+                allocated.append((start & -FILE_BLOCK_BYTES, position))
         return allocated
 
     def _next_data(self, position: int) -> int:

@@ -15,7 +15,7 @@ from storage_model.options.sizes import format_bytes
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.process.atomic_files import sync_parent_directory
 from storage_model.snapshot import compute_reserve_bytes
-from target.volumes.file_system import PAGE_BYTES, FileExtents, count_allocated_bytes, punch_hole
+from target.volumes.file_system import FILE_BLOCK_BYTES, FileExtents, count_allocated_bytes, punch_hole
 
 log = logging.getLogger("pairvol.array")
 
@@ -87,21 +87,21 @@ class LiveCopy:
 
     def _list_extents(self, changes: DirtyBitmap) -> Iterator[tuple[int, int, bool]]:
         """Yield the start and end of each changed extent of the source, and whether it has data. Blocks."""
-        extents = FileExtents(self._source, PAGE_BYTES)
+        extents = FileExtents(self._source, FILE_BLOCK_BYTES)
         run = range(0)
         while run := changes.next_run(run.stop):
             position = run.start * REGION_BYTES
             run_end = min(run.stop * REGION_BYTES, self._size_bytes)
             while position < run_end:
-                # The query needs whole pages, which the end of the file may not have.
-                length_bytes = run_end - position + -run_end % PAGE_BYTES
+                # The query needs whole blocks, which the end of the file may not have.
+                length_bytes = run_end - position + -run_end % FILE_BLOCK_BYTES
                 for extent in extents.query(position, length_bytes):
                     position = min(extent.offset_bytes + extent.length_bytes, run_end)
                     yield extent.offset_bytes, position, extent.is_mapped
 
     def _try_make_hole(self, start: int, end: int) -> bool:
         """Return False if the copy keeps data in the range. Most are holes already, and punching is slow. Blocks."""
-        has_data = FileExtents(self._descriptor, PAGE_BYTES).find_allocated([(start, end)])
+        has_data = FileExtents(self._descriptor, FILE_BLOCK_BYTES).find_allocated([(start, end)])
         return not has_data or punch_hole(self._descriptor, start, end - start)
 
     def _copy_chunk(self, offset: int, end: int) -> None:

@@ -20,7 +20,7 @@ from target.backup.vault.deleted_files import DeletedFiles
 from target.backup.vault.files import TEMPORARY, Place
 from target.runtime.worker_threads import WorkerThreads
 from target.volumes.file_system import (
-    PAGE_BYTES,
+    FILE_BLOCK_BYTES,
     FileExtents,
     count_allocated_bytes,
     evicting_on_error,
@@ -244,7 +244,7 @@ def _list_gaps(ranges: Sequence[tuple[int, int]], size_bytes: int) -> list[tuple
 
 def _read_data(descriptor: int, extents: Sequence[tuple[int, int]]) -> Iterator[tuple[int, bytes]]:
     """Yield the pieces of the (start, end) ``extents`` that are not zeros, each with its offset."""
-    for start, end in FileExtents(descriptor, PAGE_BYTES).find_allocated(extents):
+    for start, end in FileExtents(descriptor, FILE_BLOCK_BYTES).find_allocated(extents):
         for at in range(start, end, _CHUNK_BYTES):
             data = os.pread(descriptor, min(_CHUNK_BYTES, end - at), at)
             if not bytes(_CHUNK_BYTES).startswith(data):

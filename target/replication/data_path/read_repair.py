@@ -5,6 +5,7 @@ as failed and the pair continues without it.
 """
 
 import logging
+import mmap
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
@@ -22,9 +23,9 @@ from target.snapshots.snapshot_volume import SnapshotVolume
 
 log = logging.getLogger("pairvol.pair")
 
-_PAGE_BYTES: Final = 4096
+_PAGE_BYTES: Final = mmap.PAGESIZE
 _PAGE_OFFSET_MASK: Final = _PAGE_BYTES - 1
-"""Only whole 4 KiB pages are repaired, because a partial write would have to read the bad page first."""
+"""Only whole pages are repaired, because a partial write would have to read the bad page first."""
 
 
 class ReadRepair:

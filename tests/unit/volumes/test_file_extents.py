@@ -1,12 +1,15 @@
 """Cached lookups of a file's data and holes, and their invalidation by hole punching."""
 
+import mmap
 import os
+import runpy
 from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
 
 from storage_model.volume import Extent
+from target.volumes import file_system
 from target.volumes.file_system import FileExtents
 from target.volumes.file_volume import FileVolume
 from tests.support.volume_stacks import USED_BYTES, encryption, export, no_snapshot, p_vol, snapshot, write_cache
@@ -99,3 +102,17 @@ def test_block_whose_data_begins_after_a_hole_is_mapped(tmp_path: Path) -> None:
         extents = FileExtents(file.fileno(), PIECE).query(0, SIZE)
     expected = [(0, 1, False), (1, 2, True), (3, 5, False)]
     assert extents == [Extent(first * PIECE, count * PIECE, mapped) for first, count, mapped in expected]
+
+
+def test_large_pages_count_for_the_cache_but_do_not_widen_a_search_for_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mmap, "PAGESIZE", PIECE)
+    module = runpy.run_path(file_system.__file__)
+    (tmp_path / "file").write_bytes(b"x" * SIZE)
+    with (tmp_path / "file").open("rb") as file:
+        cache = module["PageCache"](file.fileno())
+        cache._cachestat = lambda offset_bytes, length_bytes: True
+        cache._result[0] = 2  # the kernel's count of cached pages
+        assert cache.is_cached(0, 2 * PIECE) and not cache.is_cached(0, 3 * PIECE)
+        assert module["FileExtents"](file.fileno(), 512).find_allocated([(4096, 8192)]) == [(4096, 8192)]
