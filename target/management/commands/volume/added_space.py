@@ -111,10 +111,13 @@ async def scan_step(context: Context, request: AddedSpace) -> _Advance:
 
 @step("volume.erase-added-space")
 async def erase_step(context: Context, request: AddedSpace) -> _Advance:
-    """Durably zero the first part of the space."""
-    end = min(request.end, request.start + _STEP_BYTES)
+    """Durably zero the first part of the space, after any hole at its start."""
     async with _opening(context, request) as store:
-        await store.unmap(request.start, end - request.start)
+        first, *_ = await store.block_status(request.start, request.end - request.start, limit=1)
+        start = request.start + (0 if first.is_mapped else first.length_bytes)
+        end = min(request.end, start + _STEP_BYTES)
+        if start < end:
+            await store.unmap(start, end - start)
         await store.flush()
     return _Advance(end)
 
