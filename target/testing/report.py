@@ -9,11 +9,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from target.api.commands.events import Event, make_printable
+from target.api.commands.events import Event
 from target.emulator.control.testbed import Testbed
 from target.events.history import get_current_site, make_event
 from target.events.summary import summarize
 from target.runtime.output.times import TimeForm, format_time
+from target.testing.linux.journal import HOST_JOURNAL, list_host_lines
 from target.testing.report_lines import Line, shorten
 
 if TYPE_CHECKING:
@@ -35,7 +36,6 @@ class Report(logging.Handler):
     def __init__(self, *, is_log_wanted: bool) -> None:
         super().__init__()
         self._testbeds: list[Testbed] = []
-        self._sources: list[Callable[[], Iterable[Line]]] = []
         self._events: deque[tuple[Event, str]] = deque(maxlen=_MAX_EVENTS)  # with the traceback of each
         self._start = time.time()
         self._fixtures: set[tuple[float, float]] = set()
@@ -80,11 +80,6 @@ class Report(logging.Handler):
     def watch_testbeds(self, testbeds: Iterable[Testbed]) -> None:
         self._testbeds += [testbed for testbed in testbeds if testbed not in self._testbeds]
 
-    def add_source(self, list_lines: Callable[[], Iterable[Line]]) -> None:
-        """Also report the lines that a function returns at a failure, such as the commands of a Linux host."""
-        if list_lines not in self._sources:
-            self._sources.append(list_lines)
-
     def include(self, start: float, end: float) -> None:
         """Also report the commands between two earlier Unix times, during which a fixture of the test was set up."""
         self._fixtures.add((start, end))
@@ -114,7 +109,7 @@ class Report(logging.Handler):
 
         sent = [request for request in list(JOURNAL) if self._is_of_test(request.time)]
         lines = list(list_request_lines(sent, self._testbeds))
-        lines += [replace(line, text=make_printable(line.text)) for source in self._sources for line in source()]
+        lines += list_host_lines([entry for entry in list(HOST_JOURNAL) if self._is_of_test(entry.time)])
         violations = list(list_violation_lines(self._testbeds))
 
         # Some violations are found only when an array stops.

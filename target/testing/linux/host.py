@@ -19,9 +19,10 @@ from storage_model.options.address import Address
 from storage_model.shell import format_command
 from target.testing.array import IscsiArray, Port, expand_host_name
 from target.testing.linux import agent
-from target.testing.linux.journal import Recorder, Weight, abbreviate
+from target.testing.linux.journal import Recorder, abbreviate
 from target.testing.linux.machine import Machine, Request
 from target.testing.linux.routes import Routes, find_addresses, resolve
+from target.testing.report_lines import Weight
 from target.testing.site import Site
 
 RUN_SECONDS = 120.0

@@ -6,17 +6,16 @@ There is one journal, so that a report also has the hosts that a module shares.
 import math
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from enum import Enum
 
 from storage_model.quoting import shorten
+from target.api.commands.events import make_printable
+from target.testing.report_lines import Line, Weight
 
 _MAX_ENTRIES = 20_000
 _MAX_TEXT_LENGTH = 160
-
-Weight = Enum("Weight", "DETAIL ROUTINE MINOR CHANGE NOTABLE")
 
 
 @dataclass(slots=True)
@@ -32,7 +31,16 @@ class Entry:
     result: str = ""
 
 
-JOURNAL: deque[Entry] = deque(maxlen=_MAX_ENTRIES)
+HOST_JOURNAL: deque[Entry] = deque(maxlen=_MAX_ENTRIES)
+
+
+def list_host_lines(entries: Sequence[Entry]) -> Iterator[Line]:
+    """Yield a line for each entry, and at the end the versions of the hosts' software."""
+    for entry in entries:
+        text = make_printable(": ".join(filter(None, (entry.text, entry.result))))
+        yield Line(entry.time, entry.host, text, end_time=entry.end_time, weight=entry.weight)
+    for versions in sorted({entry.versions for entry in entries}):
+        yield Line(time.time(), "", f"Linux hosts: {versions}")
 
 
 def abbreviate(text: str) -> str:
@@ -49,12 +57,12 @@ class Recorder:
 
     def add(self, text: str, weight: Weight = Weight.NOTABLE) -> Entry:
         entry = Entry(time.time(), self.host, self.versions, text, weight)
-        JOURNAL.append(entry)
+        HOST_JOURNAL.append(entry)
         return entry
 
     @contextmanager
     def timing(self, text: str, weight: Weight) -> Iterator[Entry]:
-        """Record the block as a command. It gets ``weight`` if the block sets the result, and raises no exception."""
+        """Record the block as a command. The block sets its result. After an exception, it is notable."""
         entry = self.add(text)
         entry.end_time, entry.result = math.inf, "in progress"
         try:

@@ -17,7 +17,8 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from target.testing.linux import agent
-from target.testing.linux.journal import Recorder, Weight
+from target.testing.linux.journal import Recorder
+from target.testing.report_lines import Weight
 
 BOOT_SECONDS = 180.0
 """The limit for a boot on a very busy machine."""

@@ -17,13 +17,12 @@ SUITE = """
 import logging
 import subprocess
 import sys
-import time
 import unittest
 from dataclasses import replace
 
 import pytest
 from pairvol.testing import CommandTimeout, DataOutPdu, Device, LoginRefused, start_array
-from target.testing.report_lines import Line
+from target.testing.linux.journal import Recorder
 
 SECRET = "".join(reversed("654321terces"))
 
@@ -143,11 +142,12 @@ def prepared(iscsi_array):
 
 def test_earlier(shared_disk):
     shared_disk[1].write(99, bytes(512))
+    Recorder("node1", "Debian 13").add("kernel: earlier")
 
 
 def test_own_fixtures(shared_disk, prepared, pairvol_report):
     pairvol_report.watch(shared_disk[0])
-    pairvol_report.add_source(lambda: [Line(time.time(), "node1", "kernel: I/O error")])
+    Recorder("node1", "Debian 13").add("kernel: I/O error")
     assert False
 
 
@@ -289,10 +289,10 @@ def test_failed_setup_is_shown(failures: dict[str, str]) -> None:
 
 
 def test_commands_of_own_fixtures_are_shown_but_not_those_of_earlier_tests(failures: dict[str, str]) -> None:
-    registration, reservation, kernel = list_lines(failures["test_own_fixtures"])
+    registration, reservation, kernel, versions = list_lines(failures["test_own_fixtures"])
     assert "shared LUN 0 PERSISTENT RESERVE OUT/REGISTER" in registration
     assert "prepared LUN 0 RESERVE(6): GOOD" in reservation
-    assert kernel == "[node1] kernel: I/O error"
+    assert (kernel, versions) == ("[node1] kernel: I/O error", "Linux hosts: Debian 13")
 
 
 def test_mistake_of_the_initiator_is_shown_as_the_cause_and_as_a_violation(failures: dict[str, str]) -> None:

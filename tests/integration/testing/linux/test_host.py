@@ -195,6 +195,16 @@ def test_host_cannot_change_the_files_of_the_machine(host, tmp_path):
     assert os.path.getsize("README.md") > len("new\n")
 
 
+def test_report_has_a_shared_hosts_commands_and_kernel_messages(pairvol_report, iscsi_array, host, attach, tmp_path):
+    disk = attach(iscsi_array.url)
+    iscsi_array.fail(on="read", lba=4000)
+    host.run(f"dd if={disk} skip=4000 count=1 iflag=direct", check=False)
+    report = pairvol_report.format_failure(lambda: tmp_path)
+    parts = "[alpha] $ dd if=", "MEDIUM ERROR", "[alpha] kernel: critical medium error", "open-iscsi="
+    assert all(part in report for part in parts), report
+    assert sorted(parts, key=report.index) == list(parts), report
+
+
 def test_frozen_host_is_silent_until_it_is_thawed(host, other):
     assert connect(host, "beta:9") == REFUSED
     other.freeze()
