@@ -15,6 +15,7 @@ from target.configuration.config import ArrayConfig
 from target.emulator.faults.proxy import CutMode, LinkProxy
 from target.replication.witness.server import WitnessServer
 from target.replication.witness.store import WitnessEndpoint
+from target.testing.addresses import publishing
 
 log = logging.getLogger("pairvol.faults")
 
@@ -113,6 +114,7 @@ class Witness:
     def __init__(self, directory: Path, sites: Sequence[str] = ()) -> None:
         with ExitStack() as stack:
             self._server = WitnessServer(directory, stack.enter_context(reserve_port()))
+            stack.enter_context(publishing(self._server.address, self))
             self.site_addresses = {site: stack.enter_context(reserve_port()) for site in sites}
             self._proxies = {site: LinkProxy(self._server.address) for site in sites}
             self._thread = LoopThread("witness")
