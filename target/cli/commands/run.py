@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Collection, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from storage_model.errors import UserError
@@ -29,6 +30,9 @@ from target.runtime.event_loop import new_event_loop
 from target.runtime.signals import handle_signals
 from target.testing.report import Report
 
+if TYPE_CHECKING:
+    from target.cli.linux_command import LinuxCommand
+
 _EPILOG = """\
 OPTION is any option of pairvol serve. The defaults are --volume 64MiB --portal 127.0.0.1:0 --log-level warning.
 With --two-sites, --volume is only a size, and --portal and --http are given once per site. --access, --discovery,
@@ -41,6 +45,7 @@ examples:
     --portal 0.0.0.0:3260 --portal 0.0.0.0:3261 -- bash
   pairvol run --volume 64M -- \\
     sh -c 'curl -d fail,on=read,lba=100 "$PAIRVOL_CONTROL/faults" && make test'
+  pairvol run --linux --two-sites -- multipath -ll
 
 environment of COMMAND:
   ISCSI_URL        the first LUN at the first portal, as iscsi://HOST:PORT/TARGET/LUN
@@ -49,11 +54,12 @@ environment of COMMAND:
   ISCSI_TARGET     the target name
   PAIRVOL_ARRAY    the array for pairvol commands, such as pairvol fault
   PAIRVOL_CONTROL  the URL of the HTTP control interface; a GET request lists its resources
+  ISCSI_DISK       with --linux: the disk or multipath map of the first LUN; ISCSI_DISKS has all
   With --two-sites, ISCSI_URL_A, PAIRVOL_ARRAY_B and so on have the values for one site.
 
 exit status:
   that of COMMAND, or 128 plus the number of the signal that ended it
-  2    invalid options, or the array did not start
+  2    invalid options, or the array or the Linux host did not start
   3    with --strict: COMMAND succeeded, but an initiator broke a MUST rule, or none logged in
   126  COMMAND cannot be executed
   127  COMMAND was not found
@@ -97,6 +103,14 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
 
     add_array_arguments(parser)
 
+    linux = parser.add_argument_group("Linux host")
+    linux.add_argument(
+        "--linux", action="store_true", help="run COMMAND, or else a shell, as root in a Linux host with the disks"
+    )
+    linux.add_argument(
+        "--package", action="append", metavar="NAME", help="with --linux: add a Debian package to the host; repeatable"
+    )
+
     checks = parser.add_argument_group("initiator checks")
     checks.add_argument(
         "--strict", action="store_true", help="print violations; fail for a MUST rule, or if no initiator logs in"
@@ -112,7 +126,7 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
 def _mark_command(arguments: list[str]) -> list[str]:
     """Turn each argument after ``--`` into an option, because argparse would drop a second ``--``."""
     end = arguments.index("--") if "--" in arguments else len(arguments)
-    if not any(arguments[end + 1 : end + 2]) and not {"-h", "--help"}.intersection(arguments[:end]):
+    if not any(arguments[end + 1 : end + 2]) and not {"-h", "--help", "--linux"}.intersection(arguments[:end]):
         raise UserError("run: give the command after --, as in pairvol run --volume 64M -- make test")
     return [*arguments[:end], *(f"--command={_MARK}{word}" for word in arguments[end + 1 :])]
 
@@ -125,6 +139,8 @@ def _run(options: argparse.Namespace) -> int:
         raise UserError("--witness needs two sites, between which it decides", fix="add --two-sites")
     if options.fence and not options.quorum:
         raise UserError("--fence applies only to the group of a quorum disk", fix="give --two-sites --quorum")
+    if options.package and not options.linux:
+        raise UserError("--package applies only to a Linux host", fix="add --linux")
 
     options.fault_control = options.fault_control or _ANY_PORT
     if not (options.config or options.two_sites):
@@ -134,15 +150,24 @@ def _run(options: argparse.Namespace) -> int:
     configure_logging(options.log_level, always=trace_output.log)
 
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the command's exit status
+    child = _choose_child(options)
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        return runner.run(_serve_command(options, [word.removeprefix(_MARK) for word in options.words]))
+        return runner.run(_serve_command(options, child, [word.removeprefix(_MARK) for word in options.words or ()]))
 
 
-async def _serve_command(options: argparse.Namespace, command: Sequence[str]) -> int:
+def _choose_child(options: argparse.Namespace) -> "_Child | LinuxCommand":
+    if not options.linux:
+        return _Child()
+    from target.cli.linux_command import LinuxCommand  # imported lazily, so that other commands start faster
+
+    return LinuxCommand(options.package or (), _is_in_foreground)
+
+
+async def _serve_command(options: argparse.Namespace, child: "_Child | LinuxCommand", command: Sequence[str]) -> int:
     """Run ``command`` while the arrays serve, print the report and the warnings, and return the exit status."""
     tolerated = _parse_tolerated(options)
-    child = _Child()
-    handlers = {number: partial(child.forward, number) for number in _FORWARDED_SIGNALS}
+    signals = [*_FORWARDED_SIGNALS, signal.SIGWINCH] if options.linux else _FORWARDED_SIGNALS
+    handlers = {number: partial(child.forward, number) for number in signals}
 
     report = Report(is_log_wanted=False)
     report.addFilter(lambda record: record.name != trace_output.log.name)  # it has each command already

@@ -53,6 +53,11 @@ def test_demo_runs_without_extras(prefix: Path) -> None:
     assert "checks passed" in output(prefix / "bin/pairvol", "demo", "--first", "paris")
 
 
+def test_scripts_of_linux_hosts_are_installed(prefix: Path) -> None:
+    installed = {path.name for path in prefix.glob("lib/*/site-packages/target/testing/linux/*.sh")}
+    assert installed == {path.name for path in (ROOT / "target/testing/linux").glob("*.sh")} != set()
+
+
 USES_FIXTURES = """
 def test_it(iscsi_array, active_active_pair):
     import pairvol.testing, target.array.array
