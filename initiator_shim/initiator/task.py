@@ -1,6 +1,7 @@
 """The events of an initiator session, and the state of one SCSI task."""
 
 from dataclasses import dataclass, field
+from io import BytesIO
 
 from initiator_shim.initiator.login import NegotiatedParameters
 from initiator_shim.initiator.session_errors import SessionError
@@ -9,6 +10,8 @@ from storage_model.formats import FrozenStruct
 from storage_model.standards.iscsi_codes import RejectReason
 from storage_model.standards.iscsi_pdu import DataInPdu, ScsiCommandPdu
 from storage_model.volume import Buffer
+
+_MAX_PREALLOCATED_BYTES = 64 << 20
 
 
 class ScsiOutcome(FrozenStruct, frozen=True):
@@ -67,9 +70,8 @@ class InitiatorTask:
     data_in_length: int
     deadline: float
     cmd_sn: int | None = None
-    data_in: list[Buffer] = field(default_factory=list)
-    """The data segments, which are joined once at the end."""
-    received_bytes: int = 0
+    data_in: BytesIO = field(default_factory=BytesIO)
+    """The data up to its position. Unlike a bytearray, it becomes bytes without a copy."""
 
     def command_pdu(self, cmd_sn: int, exp_stat_sn: int, immediate_length: int, final: bool) -> ScsiCommandPdu:
         return ScsiCommandPdu(
@@ -91,17 +93,19 @@ class InitiatorTask:
         Raises RemoteProtocolError if it is out of order (DataPDUInOrder, DataSequenceInOrder) or exceeds the expected
         transfer length.
         """
-        if pdu.buffer_offset != self.received_bytes:
+        received = self.data_in.tell()
+        if pdu.buffer_offset != received:
             raise RemoteProtocolError(
-                f"Data-In at offset {pdu.buffer_offset}, expected {self.received_bytes}", RejectReason.PROTOCOL_ERROR
+                f"Data-In at offset {pdu.buffer_offset}, expected {received}", RejectReason.PROTOCOL_ERROR
             )
         if pdu.buffer_offset + len(pdu.data) > self.data_in_length:
             raise RemoteProtocolError("Data-In exceeds the expected transfer length", RejectReason.PROTOCOL_ERROR)
-        self.data_in.append(pdu.data)
-        self.received_bytes += len(pdu.data)
+
+        if not received and not pdu.status_present:  # a growing buffer would cost a page fault for each page
+            self.data_in = BytesIO(bytes(min(self.data_in_length, _MAX_PREALLOCATED_BYTES)))
+        self.data_in.write(pdu.data)
 
     def outcome(self, status: int, sense: bytes, overflow: bool, underflow: bool, residual_count: int) -> ScsiOutcome:
         residual = residual_count if underflow else -residual_count if overflow else 0
-        data = b"".join(self.data_in)
-        self.data_in.clear()
-        return ScsiOutcome(status, sense, data, residual)
+        self.data_in.truncate()
+        return ScsiOutcome(status, sense, self.data_in.getvalue(), residual)
