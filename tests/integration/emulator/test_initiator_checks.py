@@ -93,7 +93,9 @@ def test_bug_in_the_checks_is_logged_and_spares_the_connection(
 )
 def test_strict_fails_only_for_a_must_rule(options: str, cdb: str, own_status: int, status: int, output: str) -> None:
     done = run("run", *options.split(), "--", sys.executable, "-c", CLIENT, cdb, str(own_status), command=())
-    assert (done.returncode, done.stderr.partition(" (")[0]) == (status, output)
+    report, _, verdict = done.stderr.rpartition("test.log\n")
+    assert (done.returncode, verdict.partition(" (")[0]) == (status, output)
+    assert ("violation: inquiry-page" in report) == bool(own_status)
     assert done.stderr.endswith("add --tolerate inquiry-page\n") == ("error" in output)
     (violation,), (session,) = map(json.loads, done.stdout.splitlines())
     assert violation["initiator"] == session["offered"]["InitiatorName"] == "iqn.2026-11.org.example:client"
