@@ -170,7 +170,12 @@ class LinkProxy:
             if self.bytes_per_second:
                 busy_until = max(busy_until, clock() - _BURST_SECONDS) + len(data) / self.bytes_per_second
                 await asyncio.sleep(busy_until - clock())
-            line.put_nowait((clock() + self.delay, data))
+            if self.delay:
+                line.put_nowait((clock() + self.delay, data))
+            else:  # the line would cost an iteration of the event loop, which a busy test may share
+                await line.join()
+                await self._forwarding[direction].wait()
+                writer.write(data)
 
             # A hold or a receiver that does not read stops the sender, as TCP's flow control would.
             await self._forwarding[direction].wait()
@@ -187,3 +192,4 @@ class LinkProxy:
                 return
             if not writer.is_closing():
                 writer.write(data)
+            line.task_done()
