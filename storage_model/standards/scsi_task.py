@@ -1,7 +1,7 @@
 """SCSI status codes, task attributes and task management functions, as numbered by SAM-5 and iSCSI."""
 
-import sys
 from enum import IntEnum
+from sys import _getframe
 
 from storage_model.errors import UserError
 from storage_model.standards.named_code import NamedCode
@@ -15,7 +15,7 @@ class _Result(NamedCode):
     """A code whose success is 0. A test's truth test raises UserError, because ``assert`` would pass for a failure."""
 
     def __bool__(self) -> bool:
-        if sys._getframe(1).f_globals.get("__name__", "").partition(".")[0] in _NUMERIC_USERS:
+        if _getframe(1).f_globals.get("__name__", "").partition(".")[0] in _NUMERIC_USERS:
             return int(self) != 0
         success = type(self)(0).name
         raise UserError(f"a {type(self).__name__} is neither true nor false", fix=f"compare it with {success!r}")

@@ -40,6 +40,7 @@ PURE_NAMES = frozenset(
         ("io", "StringIO"),
         ("pathlib", "PurePath"),
         ("pathlib", "PurePosixPath"),
+        ("sys", "_getframe"),  # the call stack is deterministic
         ("uuid", "UUID"),
     }
 )
