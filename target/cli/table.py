@@ -10,7 +10,7 @@ TASKS = {
     "protect data and fail over": ("snapshot", "backup", "pair", "cci"),
     "monitor": ("status", "health", "events", "job"),
     "administer the sites": ("site", "witness", "token", "config", "path"),
-    "test other software": ("run", "fault", "capture"),
+    "test other software": ("run", "fault", "capture", "guest"),
 }
 """The first words of all commands, by their heading in ``--help``."""
 WORDS = tuple(word for words in TASKS.values() for word in words)
@@ -39,6 +39,7 @@ NOUNS = {
     "config": "show, check and reload the configuration",
     "path": "show and change the files and devices that the array's service can reach",
     "job": "list and cancel running commands and other long work",
+    "guest": "download the Linux system that the Linux hosts of tests boot",
     "cci": "control pairs with the commands, tables and exit statuses of Hitachi's CCI",
 }
 """The help text of the first word of each two-word command."""

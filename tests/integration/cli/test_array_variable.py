@@ -18,7 +18,7 @@ OTHER_COMMANDS = {
     **dict.fromkeys(("path list", "path grant", "path revoke", "path apply"), "it addresses the system service"),
     "shim": "its token or --array has the portal",
     "capture": "its argument is a disk of any target",
-    "config example": "it needs no array",
+    **dict.fromkeys(("config example", "guest fetch"), "it needs no array"),
 }
 """The commands that ignore the variable, and the reason."""
 
