@@ -38,6 +38,7 @@ PURE_NAMES = frozenset(
         ("fnmatch", "fnmatchcase"),
         ("io", "BytesIO"),
         ("io", "StringIO"),
+        ("mmap", "PAGESIZE"),  # a constant
         ("pathlib", "PurePath"),
         ("pathlib", "PurePosixPath"),
         ("sys", "_getframe"),  # the call stack is deterministic

@@ -5,9 +5,9 @@ as failed and the pair continues without it.
 """
 
 import logging
-import mmap
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from mmap import PAGESIZE
 from typing import Final
 
 from storage_model.pair.extents import intersect_extents
@@ -23,7 +23,7 @@ from target.snapshots.snapshot_volume import SnapshotVolume
 
 log = logging.getLogger("pairvol.pair")
 
-_PAGE_BYTES: Final = mmap.PAGESIZE
+_PAGE_BYTES: Final = PAGESIZE
 _PAGE_OFFSET_MASK: Final = _PAGE_BYTES - 1
 """Only whole pages are repaired, because a partial write would have to read the bad page first."""
 
