@@ -157,7 +157,7 @@ class HostMachine:
 
     async def run_setup(self, script: str) -> tuple[int, str]:
         """Like :meth:`run`, but pipe the output of ``pairvol host add --script`` into sh, as ssh would."""
-        assert script.startswith("("), script
+        assert script.startswith("{") and "set_up_host" in script, script
         (self.share / "piped.sh").write_text(script)
         return await self.run("cat /share/piped.sh | sh")
 
