@@ -6,7 +6,6 @@ promises: this array flushes more than a host may count on.
 """
 
 import asyncio
-import math
 import os
 import shutil
 import tempfile
@@ -14,7 +13,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import count
 from pathlib import Path
 
@@ -175,12 +174,35 @@ class WriteRecorder:
                 self._unflushed[write.start // LUN_SPAN].append(write)
 
         if is_answered and command.has_flushed:
-            ranges = _list_flushed_ranges(command.context, lun)
-            for write in self._unflushed[lun]:
-                is_in_range = any(start < write.end and write.start < end for start, end in ranges)
-                if is_in_range and write.completion < command.arrival:
-                    write.durable_at = now
-            self._unflushed[lun] = [write for write in self._unflushed[lun] if write.durable_at == math.inf]
+            for start, end in _list_flushed_ranges(command.context, lun):
+                unflushed: list[Write] = []
+                for write in self._unflushed[lun]:
+                    if max(start, write.start) < min(end, write.end) and write.completion < command.arrival:
+                        unflushed += self._split(write, start, end)
+                        write.durable_at = now
+                    else:
+                        unflushed.append(write)
+                self._unflushed[lun] = unflushed
+
+    def _split(self, write: Write, start: int, end: int) -> list[Write]:
+        """Reduce ``write`` to the physical blocks that overlap a range, and return its other parts as new writes."""
+        step = write.tear_bytes
+        if not step or start <= write.start < write.end <= end:
+            return []
+
+        def copy_part(low: int, high: int) -> list[Write]:
+            position = None if write.position is None else write.position + low - write.start
+            return [replace(write, start=low, end=high, position=position)] if low < high else []
+
+        start, end = max(start - start % step, write.start), min(end + -end % step, write.end)
+        before, after = copy_part(write.start, start), copy_part(end, write.end)
+        if write.position is not None:
+            write.position += start - write.start
+        write.start, write.end = start, end
+
+        index = self.record.events.index(write)
+        self.record.events[index : index + 1] = [*before, write, *after]
+        return before + after
 
     def _find_command(self) -> _Command:
         """Return the running command. SANITIZE and FORMAT UNIT can continue in the context of one that has ended."""

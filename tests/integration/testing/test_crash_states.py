@@ -143,6 +143,27 @@ def test_only_a_guarantee_for_its_blocks_protects_a_write(iscsi_array, disk, bar
     assert ("c." not in list_states(log, 2)) == is_safe
 
 
+@pytest.mark.parametrize(
+    ("barrier", "worst"),
+    [
+        (lambda disk: disk.synchronize_cache(2, 6), "c.abcdef"),
+        (lambda disk: disk.synchronize_cache(2, 4), "c.abcd.."),
+        (lambda disk: disk.synchronize_cache(6, 0), "c.....ef"),
+        (lambda disk: disk.read(5, fua=True), "c...cd.."),  # the medium stores whole physical blocks
+        (lambda disk: disk.send("READ(10)", lba=4, blocks=0, fua=True), "c......."),
+    ],
+)
+def test_flush_of_a_part_of_a_write_does_not_protect_the_rest(iscsi_array_factory, barrier, worst):
+    array = iscsi_array_factory("1M,physical=1024")
+    disk = array.device()
+    with array.record_writes() as log:
+        write(disk, 2, "abcdef")
+        barrier(disk)
+        write(disk, 0, "c", fua=True)
+    committed = [state for state in list_states(log, 8) if state.startswith("c")]
+    assert (min(committed), max(committed)) == (worst, "c.abcdef")
+
+
 @pytest.mark.parametrize("has_cache", [True, False])
 def test_disabled_write_cache_keeps_all_commands_in_order(iscsi_array, disk, has_cache):
     write(disk, 1, "o")
