@@ -130,7 +130,7 @@ class Fault:
     - ``length_bytes`` (SHORT): the amount of data that is transferred.
     - ``data`` (REPLY): the Data-In, before it is cut to the allocation length.
     - ``argument``: "before" or "after" (DISCONNECT), "header" or "data" (BAD_DIGEST), or ``host:port`` (REDIRECT).
-    - ``spares_unmaps`` (FAIL): True if commands that only deallocate blocks are not hit.
+    - ``spared_unmaps`` (FAIL): the commands that are not hit if they only deallocate blocks.
     """
 
     text: str
@@ -143,7 +143,7 @@ class Fault:
     length_bytes: int = 0
     data: bytes = b""
     argument: str = ""
-    spares_unmaps: bool = False
+    spared_unmaps: frozenset[RequestType] = frozenset()
 
     @property
     def reports_success(self) -> bool:

@@ -102,7 +102,7 @@ class _FaultyCommand:
         task = self._task
         if isinstance(task, CopyManagerTask):  # an internal read or write of EXTENDED COPY, which sees only bad blocks
             return fault.effect is Effect.FAIL and fault.match.blocks is not None and not fault.reports_success
-        if fault.spares_unmaps:
+        if self._request.type in fault.spared_unmaps:
             return not _only_deallocates(task)
         if fault.effect in (Effect.SHORT, Effect.CORRUPT):
             in_cdb = (blocks * self._lu.block_length for _, blocks in self._request.ranges)

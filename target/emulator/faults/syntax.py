@@ -138,9 +138,9 @@ def _parse_effect(text: str, field: str, options: Mapping[str, str]) -> Fault:
         case "full", None:
             no_space = SenseKey.DATA_PROTECT, AscAscq.SPACE_ALLOCATION_FAILED_WRITE_PROTECT
             # A host recovers by freeing space, so UNMAP fails only if the option names it.
-            names = options.get("on", "write").split("+")
-            is_general = any(select_requests(each.strip()) >= requests.WRITES for each in names)
-            return replace(build(requests.WRITES), sense=no_space, spares_unmaps=is_general)
+            selections = (select_requests(each.strip()) for each in options.get("on", "write").split("+"))
+            named = (each for each in selections if not each >= requests.WRITES)
+            return replace(build(requests.WRITES), sense=no_space, spared_unmaps=requests.WRITES.difference(*named))
         case "busy", None:
             return replace(build(_COMMANDS), status=ScsiStatus.BUSY)
         case ("hang" | "ignore" | "power-cut", None) | ("disconnect", None | "before"):

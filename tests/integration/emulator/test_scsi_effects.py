@@ -77,6 +77,8 @@ def test_failed_command_has_the_sense_code_and_lba(iscsi_array, disk, fault, com
         ({}, "WRITE SAME(10)", {"write": bytes(512)}, False),
         ({}, "UNMAP", {"anchor": True}, False),
         ({"on": "UNMAP"}, "UNMAP", {}, False),
+        ({"on": "write+UNMAP"}, "UNMAP", {}, False),
+        ({"on": "write+UNMAP"}, "WRITE SAME(16)", {"unmap": True, "write": bytes(512)}, True),
     ],
 )
 def test_full_disk_accepts_commands_that_free_space(iscsi_array, disk, options, command, fields, is_accepted) -> None:
