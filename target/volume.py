@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from storage_model.volume import MAX_STATUS_EXTENTS, ZERO_CHUNK_BYTES, Buffer, Extent, FileRange, Pieces, Writes
+from target.runtime.io_counters import IoCounters
 
 
 class Volume(ABC):
@@ -33,6 +34,8 @@ class Volume(ABC):
     """True if :meth:`replace_key` may be called."""
     needs_write_through = True
     """False if the array gains nothing by adding ``fua`` to a host's write, as for a store in memory."""
+    io_counters: IoCounters | None = None
+    """The latencies of a backing store that has a disk or a server. They omit the reads from the page cache."""
 
     if TYPE_CHECKING:  # at run time, a property would keep a subclass from using a plain attribute
 

@@ -12,12 +12,43 @@ class FaultReport(Message, frozen=True):
     is_active: bool
 
 
+class Operations(Message, frozen=True, omit_defaults=True):
+    """Completed operations of one kind, since the array's start. ``total_seconds`` is the sum of their latencies.
+
+    ``recent_count`` and ``recent_seconds`` are the same for the last 5 to 10 seconds. The JSON omits zeros.
+    """
+
+    count: int = 0
+    total_bytes: int = 0
+    total_seconds: float = 0.0
+    recent_count: int = 0
+    recent_seconds: float = 0.0
+
+
+NO_OPERATIONS = Operations()
+
+
+class IoReport(Message, frozen=True, omit_defaults=True):
+    """The I/O of a host or of a backing store. The JSON omits the kinds that have not occurred."""
+
+    reads: Operations = NO_OPERATIONS
+    writes: Operations = NO_OPERATIONS
+    flushes: Operations = NO_OPERATIONS
+
+
+class HostReport(Message, frozen=True):
+    """The commands that the initiator ``host`` has sent to one volume at this array."""
+
+    host: str
+    io: IoReport
+
+
 class UnitReport(Message, frozen=True):
     """One volume in the report.
 
     ``backing_store`` is the file, device or URL, or "memory". ``pair`` is the pair name, "" if none is configured.
-    ``reserved`` describes the reservation and its holder, "" if there is none. The I/O counters start at the first
-    report.
+    ``reserved`` describes the reservation and its holder, "" if there is none. The I/O counters start when the array
+    opens the volume.
     """
 
     lun: int
@@ -36,6 +67,9 @@ class UnitReport(Message, frozen=True):
     """The space that the backing store had allocated some seconds ago, or None if it cannot tell."""
     gateway_role: str = ""
     """This array's role for a shared Ceph volume, such as "active", or "" for any other volume."""
+    hosts: tuple[HostReport, ...] = ()
+    disk: IoReport | None = None
+    """The latencies of the backing store, without bytes. None in the report of release 0.6.0."""
 
 
 class SessionReport(Message, frozen=True):
@@ -73,3 +107,5 @@ class ArrayReport(Message, frozen=True):
     """True if the access rule of the requester is read-only."""
     state_dir: str = ""
     """The directory of the admin socket, or "" if the array has none or the requester is a host."""
+    link_round_trips: Operations = NO_OPERATIONS
+    """The probes of the replication link. Their latency includes its queue, but no disk."""

@@ -226,9 +226,8 @@ class Array:
         """Return the array's status report, limited to the LUs and sessions that ``nexus`` may see, and to ``luns``."""
         config = replace(self.config, volumes=(*self.config.volumes, *self.volumes.offline.volumes))
         evaluate = self._health.evaluate
-        get_used = self.volumes.usage.get_used_bytes
         return build_array_report(
-            config, self._started_at, self.server, self.portal, evaluate, get_used, nexus, self.peer, luns
+            config, self._started_at, self.server, self.portal, evaluate, self.volumes, nexus, self.peer, luns
         )
 
     async def start(self, management: RpcHandler = reject_call) -> None:

@@ -11,19 +11,30 @@ from typing import TYPE_CHECKING
 from storage_model.nexus import ITNexus
 from storage_model.process.version import VERSION
 from storage_model.protocol.pair_cdb import is_host_name
-from target.api.array_report import ArrayReport, SessionReport, UnitReport
+from target.api.array_report import (
+    NO_OPERATIONS,
+    ArrayReport,
+    HostReport,
+    IoReport,
+    Operations,
+    SessionReport,
+    UnitReport,
+)
 from target.api.health_report import Health
 from target.configuration.config import ArrayConfig
 from target.configuration.volume_files import base_directory
 from target.iscsi.portal import IscsiPortal
+from target.runtime.io_counters import IoCounters, OperationCounters
 from target.scsi.device_server import DeviceServer
 from target.scsi.fault_hooks import FaultHooks
-from target.scsi.unit.io_statistics import IoStatistics
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.lun_mask import Privilege
 
 if TYPE_CHECKING:
     from target.array.peer import Peer
+    from target.array.volumes import ServedVolumes
+
+_NO_IO = IoReport()
 
 
 def build_array_report(
@@ -32,7 +43,7 @@ def build_array_report(
     server: DeviceServer,
     portal: IscsiPortal,
     get_health: Callable[[Collection[int] | None], Health],
-    get_used_bytes: Callable[[str], int | None],
+    served: ServedVolumes,
     nexus: ITNexus,
     peer: Peer | None,
     luns: Collection[int] | None,
@@ -41,7 +52,8 @@ def build_array_report(
 
     ``since`` is the array's start time as a Unix timestamp.
     If LUN masking restricts the nexus, the report has only its visible LUs, its own initiator's sessions, and no
-    array-wide problems. A host gets neither the sessions of other initiators nor the locations of backing stores.
+    array-wide problems. A host gets neither the sessions and I/O of other initiators nor the locations of backing
+    stores.
     ``get_health`` returns the health of the given LUNs, or of the whole array for None.
     ``luns``, if given, restricts the LUs and the health. It may include volumes that are hidden from hosts.
     """
@@ -52,6 +64,8 @@ def build_array_report(
     sees_all_luns = not server.nexuses.has_lun_list(nexus)
     is_host = not server.nexuses.permits(nexus, Privilege.MONITOR)
     sees_all_sessions = sees_all_luns and not is_host
+    initiator = None if sees_all_sessions else nexus.initiator_name
+    get_used_bytes = served.usage.get_used_bytes
 
     health = get_health(luns if sees_all_sessions else visible.keys())
     summaries = tuple(replace(summary, used_bytes=get_used_bytes(summary.name)) for summary in health.volumes)
@@ -62,9 +76,9 @@ def build_array_report(
     for lun, volume in sorted(volumes.items()):
         location = (volume.remote_url or "memory") if volume.file is None else str(base / volume.file)
         shown = "hidden" if is_host else location
-        units.append(_build_unit_report(visible[lun], volume.name, shown, server.faults, get_used_bytes))
+        units.append(_build_unit_report(visible[lun], volume.name, shown, server.faults, served, initiator))
 
-    sessions = _report_sessions(portal, None if sees_all_sessions else nexus.initiator_name)
+    sessions = _report_sessions(portal, initiator)
     return ArrayReport(
         config.iqn,
         config.serial,
@@ -78,6 +92,7 @@ def build_array_report(
         peer.pairs.only_here if peer is not None and sees_all_luns else (),
         replace(health, volumes=summaries),
         state_dir="" if is_host or config.state_dir is None else os.path.abspath(config.state_dir),
+        link_round_trips=NO_OPERATIONS if peer is None else _report_operations(peer.link.traffic.round_trips),
     )
 
 
@@ -97,18 +112,25 @@ def _report_sessions(portal: IscsiPortal, initiator: str | None) -> list[Session
     ]
 
 
-def enable_statistics(unit: LogicalUnit) -> IoStatistics:
-    """Return the I/O counters of an LU. They start at the first call, so that an unobserved array does not count."""
-    if unit.io_stats is None:
-        unit.io_stats = IoStatistics(time.monotonic)
-    return unit.io_stats
+def _report_operations(counters: OperationCounters) -> Operations:
+    if not (count := counters.count):
+        return NO_OPERATIONS
+    recent_count, recent_seconds = counters.measure_recent()
+    total_seconds = round(counters.total_seconds, 6)
+    return Operations(count, counters.total_bytes, total_seconds, recent_count, round(recent_seconds, 6))
+
+
+def _report_io(counters: IoCounters) -> IoReport:
+    return IoReport(*map(_report_operations, (counters.reads, counters.writes, counters.flushes)))
 
 
 def _build_unit_report(
-    unit: LogicalUnit, name: str, location: str, faults: FaultHooks, get_used_bytes: Callable[[str], int | None]
+    unit: LogicalUnit, name: str, location: str, faults: FaultHooks, served: ServedVolumes, initiator: str | None
 ) -> UnitReport:
-    """Return the report of one LU. The first report starts its I/O counters."""
-    statistics = enable_statistics(unit)
+    """Return the report of one LU. It lists the I/O of ``initiator``, or that of all initiators for None."""
+    hosts = [HostReport(host, _report_io(counters)) for host, counters in sorted(unit.io_stats.hosts.items())]
+    disk = None if (volume := served.get(name)) is None else volume.store.io_counters
+
     reservation = unit.reservation
     reserved = str(reservation.persistent) if reservation.persistent.is_in_use else ""
     if reservation.holder is not None:
@@ -122,11 +144,13 @@ def _build_unit_report(
         location if unit.gateway is None else f"{location} ({unit.gateway.role})",
         "" if unit.pair is None else unit.pair.pair_name,
         reserved,
-        statistics.reads.commands,
-        statistics.reads.total_bytes,
-        statistics.writes.commands,
-        statistics.writes.total_bytes,
+        sum(each.io.reads.count for each in hosts),
+        sum(each.io.reads.total_bytes for each in hosts),
+        sum(each.io.writes.count for each in hosts),
+        sum(each.io.writes.total_bytes for each in hosts),
         faults.list_faults(unit.lun),
-        get_used_bytes(name),
+        served.usage.get_used_bytes(name),
         "" if unit.gateway is None else unit.gateway.role,
+        tuple(each for each in hosts if each.io != _NO_IO and initiator in (None, each.host)),
+        _NO_IO if disk is None else _report_io(disk),
     )

@@ -40,12 +40,14 @@ class RbdVolume(NetworkVolume):
         self._lock_count = 0  # the number of lock acquisitions
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
-        data: bytes = await self._request(partial(self._submit, "aio_read", offset_bytes, length_bytes))
+        submit = partial(self._submit, "aio_read", offset_bytes, length_bytes)
+        data: bytes = await self._timed_request(self.io_counters.reads, submit)
         return data
 
     def submit_reads(self, extents: Sequence[tuple[int, int]], done: DoneCallback) -> bool:
         """Start a single read. Batches are refused, because each request to Ceph has its own latency."""
         return len(extents) == 1 and self._try_request(
+            self.io_counters.reads,
             partial(self._submit, "aio_read", *extents[0]),
             lambda result: done(result if isinstance(result, Exception) else [result]),
         )
@@ -55,12 +57,14 @@ class RbdVolume(NetworkVolume):
         (offset_bytes, data), *others = writes
         if others or self.reclaim_space is not None:
             return False
-        return self._try_request(partial(self._submit, "aio_write", bytes(data), offset_bytes), done)
+        submit = partial(self._submit, "aio_write", bytes(data), offset_bytes)
+        return self._try_request(self.io_counters.writes, submit, done)
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
+        submit = partial(self._submit, "aio_write", bytes(data), offset_bytes)
         while True:
             try:
-                await self._request(partial(self._submit, "aio_write", bytes(data), offset_bytes))
+                await self._timed_request(self.io_counters.writes, submit)
                 return
             except SpaceExhausted:
                 if self.reclaim_space is None or not await self.reclaim_space():

@@ -1,12 +1,16 @@
 """The array's handlers of ``health`` and ``status``. Their logic is in ``status.py``. [IO]"""
 
 from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import replace
 
+from storage_model.errors import UserError
 from target.api.array_report import ArrayReport
 from target.api.commands.status import HEALTH, STATUS, HealthRequest, Status, StatusRequest
 from target.api.health_report import Health
 from target.health import status
 from target.management.commands.array_pairs import ArrayPairs
+from target.management.commands.monitoring import fetch_peer_report
 from target.management.execution.context import Context, handles
 
 
@@ -27,4 +31,8 @@ async def report_health(context: Context, request: HealthRequest) -> Health:
 
 @handles(STATUS)
 async def report_status(context: Context, request: StatusRequest) -> Status:
-    return await status.report_status(_PairsWithOneReport(context), request)
+    peer_array = None
+    if request.verbose:
+        with suppress(UserError, ValueError):  # there is no peer, it does not respond, or its report is malformed
+            peer_array = ArrayReport.from_json((await fetch_peer_report(context)).get("array"))
+    return replace(await status.report_status(_PairsWithOneReport(context), request), peer_array=peer_array)

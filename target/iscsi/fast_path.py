@@ -156,7 +156,13 @@ class FastPath:
         for run in runs:
             unit, kind, commands = run
             window.exp_cmd_sn = (window.exp_cmd_sn + len(commands)) & _SN_MASK
-            unit.note_run(len(commands), _LENGTH(commands[0]), writes=bool(kind & WRITE))
+
+            # Count the run for the pacer, fairness and health.
+            unit.host_load.commands += len(commands)
+            if kind != _FLUSH:
+                unit.activity.note_command(unit.unit_activity, _LENGTH(commands[0]))
+            if kind & WRITE:
+                unit.admitted_writers.add(unit.host_name)
 
             # Try to complete the run at once. The commands that must wait for the disk or the peer are deferred.
             waiting = commands
@@ -166,24 +172,24 @@ class FastPath:
                 self._running = None
                 if self.is_detached:  # another thread has taken over the event loop, and has repeated the reads
                     return len(received), ()
+                if count := len(commands) - len(waiting):
+                    missed_bytes = sum(map(_LENGTH, waiting)) if waiting else 0
+                    unit.counters.reads.add(count, sum(map(_LENGTH, commands)) - missed_bytes, now)
             elif kind == _WRITE and unit.can_write_now:
                 self._running = run
                 is_written = unit.volume.write_now(_list_writes(received, commands))
                 self._running = None
+                if is_written:
+                    unit.counters.writes.add(len(commands), sum(map(_LENGTH, commands)), now)
                 if self.on_written is not None:
                     # write_now() blocked for so long that the event loop moved to another thread. That thread has
                     # called detach(), set on_written, and passed the rest of `received` to the general path.
-                    if is_written and unit.io_stats is not None:
-                        unit.io_stats.add(len(commands), sum(map(_LENGTH, commands)), True, now)
                     self.on_written(is_written)
                     return len(received), ()
                 if is_written:
                     self._respond_to_writes(commands)
                     waiting = []
 
-            if unit.io_stats is not None and (count := len(commands) - len(waiting)):
-                length = sum(map(_LENGTH, commands)) - sum(map(_LENGTH, waiting))
-                unit.io_stats.add(count, length, kind != _READ, now)
             if waiting:
                 self._deferred.setdefault((unit, kind), []).extend(waiting)
 

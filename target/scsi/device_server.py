@@ -215,8 +215,9 @@ class DeviceServer:
         if isinstance(outcome, TaskOutcome):
             if tasks.stalled:  # this command is in the task set if it has stalled on the disk, or is a retry
                 tasks.remove_stalled(task)
-            if lu.io_stats is not None:
-                lu.io_stats.end(task)
+            if task.timing is not None:
+                counters, length_bytes, since = task.timing
+                counters.add(1, length_bytes, since)
             return outcome
 
         # The command continues by callback or as a coroutine, so aborts must be able to find it.
@@ -261,8 +262,9 @@ class DeviceServer:
             return None
 
         admits_writes = partial(self._admits_write, lu, nexus)
+        host = lu.io_stats.hosts.get(nexus.initiator_name) or lu.io_stats.add_host(nexus.initiator_name, self.clock)
         return FastPathUnit(
-            lu, nexus, lu.vectored_volume, admits_writes, self.activity, self.host_load, is_writable=is_writable
+            lu, nexus, lu.vectored_volume, admits_writes, self.activity, self.host_load, host, is_writable=is_writable
         )
 
     def _admits_write(self, lu: LogicalUnit, nexus: ITNexus) -> bool:
@@ -326,22 +328,29 @@ class DeviceServer:
         row = context.row
         pair = context.lu.pair
         self.host_load.commands += row.touches_medium
-        io_stats = context.lu.io_stats
-        if row.touches_medium and (row.writes or context.task.data_in_length):
+        flushes = row.handler is synchronize_cache
+        if flushes or (row.touches_medium and (row.writes or context.task.data_in_length)):
+            lu = context.lu
             task = context.task
-            length = len(task.data_out) if row.writes else task.data_in_length
-            self.activity.note_command(context.lu.activity, length)
-            if row.writes:
-                context.lu.write_results.admitted.add(task.nexus.initiator_name)
-            if io_stats is not None:
-                io_stats.begin(task, 1, length, writes=row.writes)
+            name = task.nexus.initiator_name
+            host = lu.io_stats.hosts.get(name) or lu.io_stats.add_host(name, self.clock)
+            if flushes:
+                counters, length = host.flushes, 0
+            elif row.writes:
+                counters, length = host.writes, len(task.data_out)
+                lu.write_results.admitted.add(name)
+            else:
+                counters, length = host.reads, task.data_in_length
+            if length:
+                self.activity.note_command(lu.activity, length)
+            if task.timing is None:
+                task.timing = counters, length, self.clock()
 
         if self.faults.active and context.task.faults is None:  # a command is matched against faults only once
             execute = partial(self._admit_and_dispatch, context.lu, context.task)
             if (injected := self.faults.inject(context, execute)) is not None:
                 return injected
 
-        flushes = row.handler is synchronize_cache
         if pair is not None and row.touches_medium and pair.must_forward(writes=row.writes, flushes=flushes):
             return self._forward(context, pair)
         return row.handler(context)

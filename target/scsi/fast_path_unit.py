@@ -2,19 +2,22 @@
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from operator import itemgetter
 
 from storage_model.errors import CheckCondition
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.volume import Buffer, MediumFailure, NotStarted, SpaceExhausted
 from target.runtime.host_load import HostLoad
+from target.runtime.io_counters import IoCounters
 from target.scsi.check_condition import end_task
 from target.scsi.unit.activity import ArrayActivity
 from target.scsi.unit.logical_unit import LogicalUnit
-from target.scsi.unit.task import TaskBatch, TaskOutcome
+from target.scsi.unit.task import TaskBatch, TaskOutcome, Timing
 from target.volume import Volume
 
 _MEDIUM_ERRORS = MediumFailure, SpaceExhausted
+_LENGTH = _DATA = itemgetter(1)  # of an extent, and of a write
 
 
 class FastPathUnit:
@@ -23,26 +26,30 @@ class FastPathUnit:
     Any other activity may invalidate those checks, so the transport fetches a new instance for each receive.
     ``is_writable`` covers WRITE and SYNCHRONIZE CACHE. ``admits_writes`` returns whether that is still so.
     ``can_read_now`` and ``can_write_now`` are False if ``volume.readv_now`` and ``write_now`` are certain to fail.
+    ``counters`` are those of the nexus's host.
 
     The ``submit`` methods start commands that cannot complete at once, and keep them in the task set until they end.
     They return False if the commands must take the general path.
     """
 
     __slots__ = (
-        "_activity",
         "_admits_writes",
         "_lu",
         "_nexus",
         "_peer_heartbeat",
+        "activity",
+        "admitted_writers",
         "block_count",
         "block_length",
         "can_read_now",
         "can_write_now",
+        "counters",
         "host_load",
-        "io_stats",
+        "host_name",
         "is_writable",
         "is_write_through",
         "max_transfer_bytes",
+        "unit_activity",
         "volume",
     )
 
@@ -54,13 +61,13 @@ class FastPathUnit:
         admits_writes: Callable[[], bool],
         activity: ArrayActivity,
         host_load: HostLoad,
+        counters: IoCounters,
         *,
         is_writable: bool,
     ) -> None:
         self._lu = lu
         self._nexus = nexus
         self._admits_writes = admits_writes
-        self._activity = activity
         # The peer's heartbeat at the batch's arrival. If a retry is forwarded, the peer derives its age from this.
         self._peer_heartbeat = None if lu.pair is None else lu.pair.peer_heartbeat
 
@@ -69,38 +76,36 @@ class FastPathUnit:
         self.block_count = lu.block_count
         self.max_transfer_bytes = lu.max_transfer_bytes
         self.is_writable = is_writable
+
+        # The transport counts each run in these itself, because a method would add a call to every read and write.
         self.host_load = host_load
-        self.io_stats = lu.io_stats
+        self.activity = activity
+        self.unit_activity = lu.activity
+        self.admitted_writers = lu.write_results.admitted
+        self.host_name = nexus.initiator_name
+        self.counters = counters
+
         self.can_read_now, self.can_write_now = (True, True) if lu.pair is None else lu.pair.local_access
         # Only a paired volume cannot write at once, and its replica decides for itself. This saves calls.
         self.is_write_through = lu.must_write_through(nexus) if self.can_write_now else lu.is_write_through
 
-    def note_run(self, count: int, length_bytes: int, *, writes: bool) -> None:
-        """Count a run of commands for the pacer, fairness and health. ``length_bytes`` is the transfer of the first."""
-        self.host_load.commands += count
-        self._activity.note_command(self._lu.activity, length_bytes)
-        if writes:
-            self._lu.write_results.admitted.add(self._nexus.initiator_name)
-
     def submit_reads(self, batch: TaskBatch, extents: Sequence[tuple[int, int]]) -> bool:
         """Start the READs of ``batch``. ``extents`` has the byte offset and length of each."""
         lu = self._lu
-        done = partial(self._on_batch_done, batch)
+        timing = self.counters.reads, sum(map(_LENGTH, extents)), self.counters.clock()
+        done = partial(self._on_batch_done, batch, timing)
         if lu.batch_volume is None or not lu.batch_volume.submit_reads(extents, done):
             return False
         lu.tasks.add_batch(batch)
-        if lu.io_stats is not None:
-            lu.io_stats.begin(batch, batch.command_count, sum([length for _, length in extents]), writes=False)
         return True
 
     def submit_writes(self, batch: TaskBatch, writes: Sequence[tuple[int, Buffer]], *, fua: bool = False) -> bool:
         """Start the WRITEs of ``batch``. ``writes`` has byte offsets and data; adjacent commands may be merged."""
         lu = self._lu
-        if not lu.submit_writes(writes, partial(self._on_batch_done, batch, is_write=True), fua=fua):
+        timing = self.counters.writes, sum(map(len, map(_DATA, writes))), self.counters.clock()
+        if not lu.submit_writes(writes, partial(self._on_batch_done, batch, timing, is_write=True), fua=fua):
             return False
         lu.tasks.add_batch(batch)
-        if lu.io_stats is not None:
-            lu.io_stats.begin(batch, batch.command_count, sum([len(data) for _, data in writes]), writes=True)
         return True
 
     def submit_flush(self, batch: TaskBatch) -> bool:
@@ -109,7 +114,8 @@ class FastPathUnit:
         if lu.batch_volume is None:
             return False
 
-        done = partial(self._on_batch_done, batch, is_flush=True)
+        timing = self.counters.flushes, 0, self.counters.clock()
+        done = partial(self._on_batch_done, batch, timing, is_flush=True)
         if not lu.batch_volume.submit_flush(done):
             return False
         lu.tasks.add_batch(batch)
@@ -118,6 +124,7 @@ class FastPathUnit:
     def _on_batch_done(
         self,
         batch: TaskBatch,
+        timing: Timing,
         result: Sequence[Buffer] | Exception | None,
         *,
         is_write: bool = False,
@@ -135,17 +142,15 @@ class FastPathUnit:
 
         # Retry the commands one by one if the batch never started, or to find out which command caused the error.
         if isinstance(result, Exception) and _must_retry(result, batch.command_count, is_flush=is_flush):
-            if lu.io_stats is not None:
-                lu.io_stats.discard(batch)  # each retry is counted
             tasks = lu.tasks.split_batch(batch)
             for task in tasks:
                 task.peer_heartbeat = self._peer_heartbeat  # their age still counts from their arrival
             lu.tasks.mark_for_retry(tasks)
-            batch.retry_individually()
+            batch.retry_individually()  # each retry is counted
             return
 
-        if lu.io_stats is not None:
-            lu.io_stats.end(batch)
+        counters, length_bytes, since = timing
+        counters.add(batch.command_count, length_bytes, since)
         if isinstance(result, Exception):
             batch.complete_each([end_task(lu, task, result) for task in lu.tasks.split_batch(batch)])
         elif lu.tasks.remove_batch(batch):

@@ -40,7 +40,7 @@ class BlockingIo:
     def pread(self, offset_bytes: int, length_bytes: int) -> Buffer:
         """Read a range. The usual case is one pread, which avoids zero-filling a buffer."""
         thread = get_ident()
-        self._reading_since[thread] = monotonic()
+        self._reading_since[thread] = started = monotonic()
         try:
             data = os.pread(self._file.descriptor, length_bytes, offset_bytes)
         except OSError as error:
@@ -48,6 +48,7 @@ class BlockingIo:
         finally:
             del self._reading_since[thread]
 
+        self._file.io_counters.reads.add(1, 0, started)
         if len(data) == length_bytes:
             return data
         buffer = bytearray(length_bytes)
@@ -59,7 +60,7 @@ class BlockingIo:
         thread = get_ident()
         done = 0
         while done < len(view):
-            self._reading_since[thread] = monotonic()
+            self._reading_since[thread] = started = monotonic()
             try:
                 count = os.preadv(self._file.descriptor, [view[done:]], offset_bytes + done)
             except OSError as error:
@@ -67,6 +68,7 @@ class BlockingIo:
             finally:
                 del self._reading_since[thread]
 
+            self._file.io_counters.reads.add(1, 0, started)
             if count == 0:  # the file was truncated externally
                 raise MediumFailure(f"{self._file.path} is shorter than the volume", offset_bytes=offset_bytes + done)
             done += count
@@ -74,6 +76,7 @@ class BlockingIo:
     def pwrite(self, data: Buffer, offset_bytes: int, *, durably: bool = False) -> None:
         write, step = (write_durably, len(data)) if durably else (os.pwrite, _MAX_FOLIO_BYTES)
         done = 0
+        started = monotonic()
         try:
             while done < len(data):
                 part = memoryview(data)[done : done + step]
@@ -84,6 +87,7 @@ class BlockingIo:
             self._file.changed_at = monotonic()
             if self._file.on_changed is not None:
                 self._file.note_change(offset_bytes, len(data))
+        self._file.io_counters.writes.add(1, 0, started)
 
     def retry_if_full(self, write: Callable[..., _T], *arguments: object) -> _T:
         """Call ``write``, which raises OSError, and once more if freeing space may help."""

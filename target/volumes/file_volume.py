@@ -90,6 +90,7 @@ class FileVolume(Volume):
         )
         self.path = path
         self.is_device = file.is_device
+        self.io_counters = file.io_counters
         self.block_length = block_length
         self.volume_id: Final = volume_id
         """The persistent ID of the backing store: 32 hexadecimal digits, independent of the path used to open it."""
@@ -376,10 +377,12 @@ class FileVolume(Volume):
 
     async def _flush_disk(self, number: int, can_block: bool) -> None:
         work = partial(self._losses.errors.run_and_check, partial(os.fdatasync, self.file.descriptor), OSError)
+        started = self.file.io_counters.clock()
         try:
             await self._threads.run(work, writes=True, threads=self._flush_workers, can_block=can_block)
         finally:
             self._losses.collect_errors()
+        self.file.io_counters.flushes.add(1, 0, started)
         self._losses.on_flushed(number)
 
     def is_unmap_slow(self, *, is_first_piece: bool = False) -> bool:

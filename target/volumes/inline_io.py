@@ -208,6 +208,7 @@ class InlineIo:
                     self._file.note_change(offset, length)
             self.is_writing = False
 
+        self._file.io_counters.writes.add(1, 0, started)
         if self._on_written is not None:
             self._on_written()
         return True

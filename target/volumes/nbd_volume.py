@@ -217,7 +217,7 @@ class NbdVolume(NetworkVolume):
         self._has_block_status = handle.can_meta_context(nbd.CONTEXT_BASE_ALLOCATION)
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
-        return await self._read(self._request, offset_bytes, length_bytes)
+        return await self._read(partial(self._timed_request, self.io_counters.reads), offset_bytes, length_bytes)
 
     async def _read(self, request: Callable[..., Awaitable[object]], offset_bytes: int, length_bytes: int) -> Buffer:
         data = memoryview(bytearray(length_bytes))
@@ -256,7 +256,7 @@ class NbdVolume(NetworkVolume):
         deadline = self._deadline()
         async with self._flush_lock:
             if self._flushed_count < wanted or self._needs_first_flush:
-                await self._request(self._submit_flush, deadline)
+                await self._timed_request(self.io_counters.flushes, self._submit_flush, deadline)
 
     async def block_status(
         self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
@@ -320,7 +320,8 @@ class NbdVolume(NetworkVolume):
 
         if self._unflushed_bytes >= MAX_UNFLUSHED_BYTES:
             await self.flush()
-        await self._request(lambda done: self._submit_write(change, partial(retain, done)))
+        counters = self.io_counters.writes
+        await self._timed_request(counters, lambda done: self._submit_write(change, partial(retain, done)))
 
     def _submit_write(self, change: _Write, done: DoneCallback) -> None:
         if change.data or not self._can_zero:

@@ -15,6 +15,7 @@ from math import inf
 from typing import Any, TypeAlias
 
 from storage_model.volume import Extent, InTransition, MediumFailure, SpaceExhausted, VolumeError
+from target.runtime.io_counters import IoCounters, OperationCounters
 from target.volume import Volume
 
 log = logging.getLogger("pairvol.array")
@@ -60,6 +61,7 @@ class NetworkVolume(Volume):
     """
 
     size_bytes: int
+    io_counters: IoCounters
 
     def __init__(self, name: str, volume_id: str, size_bytes: int, block_length: int) -> None:
         self.name = name
@@ -83,6 +85,7 @@ class NetworkVolume(Volume):
         self.is_open = self._has_logged_timeout = False
         self._gate_error: type[VolumeError] | None = None
         self._loop = asyncio.get_running_loop()
+        self.io_counters = IoCounters(self._loop.time)
         self._gate_changed: asyncio.Future[None] = self._loop.create_future()
 
         self._in_flight: dict[DoneCallback, float] = {}  # the deadline of each request
@@ -146,18 +149,31 @@ class NetworkVolume(Volume):
             with suppress(ServerLost):
                 return await self._request_ungated(submit, deadline)
 
-    def _try_request(self, submit: Callable[[DoneCallback], object], done: DoneCallback) -> bool:
+    async def _timed_request(
+        self, counters: OperationCounters, submit: Callable[[DoneCallback], object], deadline: float | None = None
+    ) -> Any:
+        """Like :meth:`_request`, but add the latency of a successful request to ``counters``."""
+        started = self._loop.time()
+        result = await self._request(submit, deadline)
+        counters.add(1, 0, started)
+        return result
+
+    def _try_request(
+        self, counters: OperationCounters, submit: Callable[[DoneCallback], object], done: DoneCallback
+    ) -> bool:
         """Send a request to the server now and pass its result to ``done``, avoiding a task, future and timer.
 
-        Returns False, and sends nothing, if requests must currently wait or fail.
+        Returns False, and sends nothing, if requests must currently wait or fail. ``counters`` gets the latency.
         """
         if not self.is_open or self._abandoned or not self.has_lease():
             return False
 
         deadline = self._deadline()
+        started = self._loop.time()
 
         def on_result(result: Any) -> None:
             if not isinstance(result, ServerLost):
+                counters.add(1, 0, started)
                 done(result)
                 return
             task = self._loop.create_task(self._request(submit, deadline))  # repeats it after the reconnect

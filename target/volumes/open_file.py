@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from time import monotonic
 
+from target.runtime.io_counters import IoCounters
 from target.volumes.file_opening import file_size
 from target.volumes.file_system import FileExtents, PageCache
 
@@ -43,6 +44,7 @@ class OpenFile:
 
         self.cache = PageCache(descriptor, is_device=self.is_device)
         self.extents = FileExtents(descriptor, block_length)
+        self.io_counters = IoCounters(monotonic)
         self.inline_blockers: set[Hashable] = set()
         """The reasons for which no I/O runs on the event loop, such as queued or running calls of fallocate(2).
 

@@ -152,6 +152,8 @@ def _metrics() -> str:
         status["health"]["schedules"] = [ScheduleSummary(backup, "", 0, False, "", "", "").as_json()]
         node = NodeHealth("node1", "", is_owner=True, can_take_over=True, reason="")
         status["health"]["clusters"] = [ClusterHealth("shop", "quorum", "", (node,)).as_json()]
+        status["array"]["units"][0] |= {"hosts": [{"host": "node1", "io": {}}], "disk": {"reads": {"count": 1}}}
+        status["other"] = {"array": status["array"]}
         text = pair.a.thread.call(lambda: b"".join(render_metrics(status, array.units))).decode()
     rows = []
     for family in text_string_to_metric_families(text):

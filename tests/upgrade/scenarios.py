@@ -154,6 +154,9 @@ async def check_rolling_upgrade(
                 events = (await reader.manage("events"))["events"]
                 starts = {each["site"]: each["text"] for each in events if each["text"].startswith("array starting")}
                 assert {name: text.rpartition(" ")[2] for name, text in starts.items()} == versions
+            status = await site.manage("status", verbose=True)
+            assert status["array"]["link_round_trips"]["count"]
+            assert {each["disk"] is None for each in status["peer_array"]["units"]} == {site is first}
             await until_written()
             await active_active.verify(site)
             await active_passive.verify(other)

@@ -28,6 +28,8 @@ class Status(Health, frozen=True):
     array: ArrayReport | None = None
     pair_details: tuple[str, ...] = ()
     """Lines with the owner, the arbiter, the rate limit and the last verify of each pair."""
+    peer_array: ArrayReport | None = None
+    """The peer's counterpart of ``array``, without its health. None if the peer does not respond."""
 
 
 HEALTH = CommandSpec("health", HealthRequest, Health, is_read_only=True)

@@ -13,7 +13,7 @@ def format_array_report(report: ArrayReport, before: ArrayReport | None = None) 
     """Format the array's status report as the blocks that ``pairvol status -v`` prints.
 
     If ``before`` holds an earlier report, I/O is shown as rates since that report. Otherwise it is shown as totals
-    since the array's first report.
+    since the array's start.
     """
     up = format_duration(report.now - report.since)
     earlier = {} if before is None else {unit.lun: unit for unit in before.units}

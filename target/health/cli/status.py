@@ -9,7 +9,6 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
-from target.api.array_report import ArrayReport
 from target.api.client import ApiClient
 from target.api.commands.status import HEALTH, STATUS, HealthRequest, Status, StatusRequest
 from target.api.health_report import Health
@@ -18,6 +17,7 @@ from target.command_line.connection import SiteRule, parse_seconds
 from target.command_line.progress_view import RateEstimator, present_progress
 from target.command_line.scsi_pairs import ScsiPairs
 from target.health.cli.array_view import format_array_report
+from target.health.cli.io_view import format_io
 from target.health.cli.view import present_health, present_status
 from target.health.status import report_health, report_status
 from target.management.pair_control.exit_codes import OK, UNREACHABLE
@@ -36,8 +36,8 @@ exit status:
   3  no report: the array is unreachable, or the command was refused
 """
 _STATUS_EPILOG = """\
-The exit status does not depend on the health; use pairvol health for that. With -v, READ and WRITTEN count since the
-first such query, or since the start if the array has a web UI; with --watch they are rates.
+The exit status does not depend on the health; use pairvol health for that. With -v, the commands and bytes count since
+the array's start; with --watch they are rates.
 """
 
 
@@ -62,7 +62,7 @@ def _print_health(health: Health, args: argparse.Namespace) -> int:
 
 def _add_status_arguments(parser: argparse.ArgumentParser) -> None:
     _add_health_arguments(parser)
-    text = "also show sessions, I/O counters, reservations, backing stores and copy rates"
+    text = "also show sessions, each host's I/O, latencies, reservations, backing stores and copy rates"
     parser.add_argument("-v", "--verbose", action="store_true", help=text)
     parser.add_argument("--watch", action="store_true", help="update until Ctrl-C, with the progress of copies")
     parser.add_argument("--interval", type=parse_seconds, metavar="S", help="for --watch (default: 1)")
@@ -78,15 +78,17 @@ class _StatusView:
 
     def __init__(self) -> None:
         self._rates = RateEstimator()
-        self._report: ArrayReport | None = None
+        self._before: Status | None = None
 
     def present(self, status: Status) -> list[Block]:
         blocks = present_status(status)
         blocks += map(present_progress, self._rates.add_rates(status.progress, asyncio.get_running_loop().time()))
         if status.array is not None:
-            blocks += ["", *format_array_report(status.array, self._report), ""]
+            earlier = None if self._before is None else self._before.array
+            blocks += ["", *format_array_report(status.array, earlier), ""]
+            blocks += format_io(status, self._before)
             blocks += [Paragraph("", line) for line in status.pair_details]
-        self._report = status.array
+        self._before = status
         return blocks
 
 

@@ -107,7 +107,7 @@ async def read_events(context: Context, request: _PageRequest) -> list[Event]:
 
 @step("array.read", is_read_only=True)
 async def read_report(context: Context, request: Request) -> JsonObject:
-    """Return this array's volumes and sessions, for the peer's web UI."""
+    """Return this array's volumes and sessions, for the peer's web UI and its ``status -v``."""
     return {"array": report_array(context.array)}
 
 

@@ -152,6 +152,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._backlog = AnswerBacklog()
         self.window = SendWindow()
         self._housekeeping_at = 0.0
+        self._probes: deque[tuple[float, bool]] = deque()  # unanswered: the send time, and whether it is the window's
         self._payload_buffer: memoryview | None = None  # receives the rest of a large payload
         self._next_buffer = owner.receive_buffer  # receives the next bytes, after TLS
 
@@ -428,14 +429,23 @@ class LinkConnection(asyncio.BufferedProtocol):
                 self.add_to_backlog(reply)
             self.send(reply)
         elif frame.type is FrameType.DELAY_REPLY:
+            if not self._probes:
+                return
+            sent_at, is_for_window = self._probes.popleft()
+            self._traffic.round_trips.add(1, 0, sent_at)
+            if not is_for_window:
+                return
             if self.window.on_probe_answered(frame.arrival_microseconds / 1e6, time.monotonic()):
                 self._send_delay_probe()
             self._owner.scheduler.admit_waiting()
         else:
             self._on_progress_ping(frame)
 
-    def _send_delay_probe(self, *, is_leading: bool = False) -> None:
-        self.window.on_probe_sent(time.monotonic(), is_leading=is_leading)
+    def _send_delay_probe(self, *, is_leading: bool = False, is_for_window: bool = True) -> None:
+        now = time.monotonic()
+        if is_for_window:
+            self.window.on_probe_sent(now, is_leading=is_leading)
+        self._probes.append((now, is_for_window))
         self.send(Frame(FrameType.DELAY_PROBE))
 
     def _count_payload(self, length_bytes: int) -> None:
@@ -613,6 +623,8 @@ class LinkConnection(asyncio.BufferedProtocol):
             self._housekeeping_at = now + _HOUSEKEEPING_SECONDS
             if self.window.decay():
                 self._send_delay_probe()
+            if not self._probes:  # the window probes only a busy link, but reports need a recent round trip
+                self._send_delay_probe(is_for_window=False)
             self._owner.scheduler.expire_unsent()
         self._flush()
         self._schedule_timer()

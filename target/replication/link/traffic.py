@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+from target.runtime.io_counters import OperationCounters
+
 
 @dataclass(slots=True)
 class LinkTraffic:
@@ -10,6 +12,8 @@ class LinkTraffic:
     A connection adds to the fields directly, because a method call per frame would slow mirrored writes.
     """
 
+    round_trips: OperationCounters
+    """The delay probes. They queue behind data like a write, but the peer answers them without its disk."""
     sent_bytes: int = 0
     received_bytes: int = 0
     received_requests: int = 0

@@ -56,6 +56,7 @@ from target.runtime import eager
 from target.runtime.background_tasks import RunningTasks
 from target.runtime.eager import EagerFuture
 from target.runtime.inflight_limit import InflightLimit
+from target.runtime.io_counters import OperationCounters
 
 log = logging.getLogger("pairvol.link")
 
@@ -198,7 +199,7 @@ class LinkTransport:
         self._get_pairs = get_pairs
 
         self.scheduler = LinkScheduler()
-        self.traffic = LinkTraffic()
+        self.traffic = LinkTraffic(OperationCounters(time.monotonic))
         self._connection: LinkConnection | None = None
         self._sockets = sockets or ListeningSockets()
         self._server: ListeningSocket | None = None

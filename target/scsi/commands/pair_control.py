@@ -187,8 +187,7 @@ async def _request_with_claim(lu: LogicalUnit, pair: PairCoordinator, request: P
                 lu.reservation.drop(claim)
             raise
 
-    if lu.io_stats is not None:
-        lu.io_stats.claims_won += 1
+    lu.io_stats.claims_won += 1
     return True
 
 
@@ -327,8 +326,7 @@ async def _withdraw(lu: LogicalUnit, claim: ITNexus | None) -> None:
     if claim is None:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)  # WITHDRAW requires a claim
     lu.reservation.drop(claim)
-    if lu.io_stats is not None:
-        lu.io_stats.claims_withdrawn += 1
+    lu.io_stats.claims_withdrawn += 1
     if lu.pair is not None:
         await lu.pair.withdraw(claim)
 

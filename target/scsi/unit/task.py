@@ -10,11 +10,14 @@ from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute
 from storage_model.volume import Buffer, FileRange
 from target.runtime.completion import Completion
+from target.runtime.io_counters import OperationCounters
 
 OUTCOME_UNKNOWN: Final = ScsiStatus.TASK_ABORTED
 """The status of a command that may have taken effect. SCSI has no such status, so a transport drops the connection."""
 PEER_NEXUS = ITNexus("iqn.2026-11.org.pairvol:other-array", bytes(6), 0)
 """The dummy I_T nexus under which forwarded commands run. The peer has checked the real sender's rights."""
+Timing: TypeAlias = tuple[OperationCounters, int, float]
+"""Commands in flight: the counters that get them when they end, their bytes, and their start in monotonic seconds."""
 
 
 @dataclass(slots=True)
@@ -46,6 +49,8 @@ class ScsiTask:
     """The injected faults that hit this command. None until it has been matched, which happens at most once."""
     first_sampled_at: float = field(default=inf, init=False)
     """The monotonic time at which the health monitor first found this write in flight."""
+    timing: Timing | None = field(default=None, init=False)
+    """Set while a host's read, write or flush is in flight. A retry keeps the original start."""
     can_zero_copy: bool = field(default=False, init=False)
     """True if Data-In may be sent directly from a file (zero-copy).
 

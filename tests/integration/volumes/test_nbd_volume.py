@@ -146,6 +146,17 @@ async def test_unflushed_data_is_limited(server: Server) -> None:
     await volume.close()
 
 
+async def test_slow_write_counts_as_latency_of_the_disk(server: Server) -> None:
+    await server.start("nbdkit", "--filter=delay", "file", server.file, "delay-write=50ms")
+    volume = await server.volume()
+    await volume.write(0, X, fua=True)
+    await volume.read(0, 4096)
+    counters = volume.io_counters
+    assert (counters.reads.count, counters.writes.count, counters.flushes.count) == (1, 1, 1)
+    assert counters.writes.total_seconds >= 0.05
+    await volume.close()
+
+
 async def test_timed_out_write_completes_before_the_next_request(server: Server) -> None:
     await server.start("nbdkit", "--filter=delay", "file", server.file, "delay-write=1")
     volume = await server.volume()

@@ -23,7 +23,6 @@ from storage_model.volume import MediumFailure, NotStarted, ReplicationRefused
 from target.iscsi import fast_path
 from target.scsi.device_server import DeviceServer
 from target.scsi.fast_path_unit import FastPathUnit
-from target.scsi.unit.io_statistics import IoStatistics
 from target.scsi.unit.lun_mask import LunMask
 from target.testing.harness.waiting import wait_until
 from tests.support.fast_path_session import (
@@ -322,10 +321,10 @@ async def test_aborted_command_of_a_retried_batch_does_not_consume_a_unit_attent
 
 
 async def test_retried_commands_are_counted_once(host: Host) -> None:
-    statistics = host.units[0].io_stats = IoStatistics(lambda: 0.0)
     (await start_slow_reads(host)).complete(NotStarted("slow disk"))
     await host.receive_many(2)
-    assert (statistics.reads.commands, statistics.reads.total_bytes) == (2, 2 * PAGE)
+    reads = host.units[0].io_stats.sum_hosts().reads
+    assert (reads.count, reads.total_bytes) == (2, 2 * PAGE)
 
 
 async def test_general_path_write_that_the_volume_has_not_executed_gets_busy(tmp_path: Path) -> None:

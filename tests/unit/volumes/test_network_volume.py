@@ -76,7 +76,7 @@ class Gate(NetworkVolume):
         def done(result: Any) -> None:
             (answer.set_exception if isinstance(result, Exception) else answer.set_result)(result)
 
-        if self._at_once and self._try_request(self._begin, done):
+        if self._at_once and self._try_request(self.io_counters.writes, self._begin, done):
             assert not answer.done()
             return answer
         return asyncio.create_task(self._request(self._begin))

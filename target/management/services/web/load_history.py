@@ -1,24 +1,29 @@
 """The load of the last hour, of each volume and of the replication link, for the plots of the web UI.
 
 The data path only adds to running totals. :meth:`LoadHistory.sample` stores their increases, and nothing for a volume
-without I/O. A volume that is always busy takes 10 KiB.
+without I/O. A volume that is always busy takes 13 KiB.
 """
 
 from array import array
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from operator import add, sub
 from typing import Any
 
 from target.replication.link.traffic import LinkTraffic
+from target.runtime.io_counters import OperationCounters
 from target.scsi.unit.io_statistics import IoStatistics
 
 SAMPLE_SECONDS = 10.0
 MAX_SAMPLES = 360
 
 _Totals = tuple[float, ...]
-"""The operations, their bytes and the sum of their latencies in seconds, for one direction and then the other."""
-_ZERO: _Totals = (0.0,) * 6
+"""The operations, the sum of their latencies in seconds, and their bytes, for three kinds. The last has no bytes."""
+_ZERO: _Totals = (0.0,) * 8
+
+
+def _list_totals(*kinds: OperationCounters) -> _Totals:
+    return tuple(total for each in kinds for total in (each.count, each.total_seconds, each.total_bytes))[:-1]
 
 
 class _Series:
@@ -48,17 +53,16 @@ class _Series:
         if len(self._numbers) > MAX_SAMPLES:
             del self._numbers[0], self._increases[: len(_ZERO)]
 
-    def list_rates(self, durations: Mapping[int, float], directions: tuple[str, str]) -> dict[str, Any]:
-        """Return the rates of both ``directions`` in each sample. ``durations`` has its seconds, by sample number."""
+    def list_rates(self, durations: Mapping[int, float], kinds: Sequence[str]) -> dict[str, Any]:
+        """Return the rates of the three ``kinds`` in each sample. ``durations`` has its seconds, by sample number."""
         starts = {number: index * len(_ZERO) for index, number in enumerate(self._numbers)}
         rates: dict[str, Any] = {}
-        for offset, direction in zip((0, 3), directions, strict=True):
-            rate = rates[direction] = {"operations_per_second": [], "bytes_per_second": [], "latency_seconds": []}
+        for offset, kind in zip((0, 3, 6), kinds, strict=True):
+            rate = rates[kind] = {"operations_per_second": [], "bytes_per_second": [], "latency_seconds": []}
             for number, seconds in durations.items():
                 start = starts.get(number)
-                count, size, latency = (
-                    (0, 0, 0) if start is None else self._increases[start + offset : start + offset + 3]
-                )
+                totals = _ZERO if start is None else self._increases[start : start + len(_ZERO)]
+                count, latency, size = (*totals, 0)[offset : offset + 3]
                 rate["operations_per_second"].append(round(count / seconds, 2))
                 rate["bytes_per_second"].append(round(size / seconds))
                 rate["latency_seconds"].append(round(latency / count, 6) if count and latency else None)
@@ -87,17 +91,16 @@ class LoadHistory:
         total = _ZERO
         self._volumes = {name: self._volumes.get(name) or _Series() for name in volumes}
         for name, statistics in volumes.items():
-            reads = statistics.reads
-            writes = statistics.writes
-            read = reads.commands, reads.total_bytes, reads.total_seconds
-            written = writes.commands, writes.total_bytes, writes.total_seconds
-            if increase := self._volumes[name].observe(self._number, statistics, read + written):
+            hosts = statistics.sum_hosts()
+            totals = _list_totals(hosts.reads, hosts.writes, hosts.flushes)
+            if increase := self._volumes[name].observe(self._number, statistics, totals):
                 total = tuple(map(add, total, increase))
         self._all_volumes.append(self._number, total)
 
         if link is not None:
-            sent = link.answered_requests, link.sent_bytes, link.answer_seconds
-            self._link.observe(self._number, link, (*sent, link.received_requests, link.received_bytes, 0))
+            sent = link.answered_requests, link.answer_seconds, link.sent_bytes
+            received = link.received_requests, 0, link.received_bytes
+            self._link.observe(self._number, link, (*sent, *received, *_list_totals(link.round_trips)))
 
     def discard_samples(self) -> None:
         """Drop all samples, but keep the counters' values as the base of the next one."""
@@ -109,6 +112,6 @@ class LoadHistory:
         series = self._all_volumes if volume is None else self._volumes.get(volume) or _Series()
         return {
             "times": [round(unix_time, 1) for _, unix_time, _ in self._samples],
-            "volume": series.list_rates(durations, ("read", "write")),
-            "link": self._link.list_rates(durations, ("sent", "received")),
+            "volume": series.list_rates(durations, ("read", "write", "flush")),
+            "link": self._link.list_rates(durations, ("sent", "received", "probes")),
         }

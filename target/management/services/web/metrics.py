@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from copy import copy
 from itertools import accumulate
 from typing import Any
@@ -13,15 +14,17 @@ from prometheus_client.metrics_core import (
     HistogramMetricFamily,
     InfoMetricFamily,
     Metric,
+    SummaryMetricFamily,
 )
 from prometheus_client.registry import Collector
 from prometheus_client.samples import Sample
 
 from storage_model.pair.states import PairState
 from storage_model.quoting import escape_controls
+from target.api.array_report import IoReport
 from target.api.health_report import ClusterHealth, Health, Kind, ScheduleSummary
 from target.api.site_facts import SnapshotFacts
-from target.scsi.unit.io_statistics import LATENCY_BUCKETS_SECONDS
+from target.runtime.io_counters import LATENCY_BUCKETS_SECONDS
 from target.scsi.unit.logical_unit import LogicalUnit
 
 _SAMPLES_PER_CALL = 500
@@ -32,6 +35,9 @@ _IO_COUNTERS = (
     ("pairvol_writes", "writes", "Write commands from hosts."),
     ("pairvol_written_bytes", "written_bytes", "Bytes that hosts have written."),
 )
+_Json = Mapping[str, Any]
+_DIRECTIONS = {"reads": "read", "writes": "write", "flushes": "flush"}
+"""The value of the ``direction`` label for each key of an ``IoReport``."""
 _BUCKETS = *map(str, LATENCY_BUCKETS_SECONDS), "+Inf"
 _PAIR_GAUGES: tuple[tuple[str, str, Callable[[Mapping[str, Any]], float | None]], ...] = (
     ("primary", "1 if this array has the primary replica.", lambda pair: pair["role"] == "P-VOL"),
@@ -86,7 +92,10 @@ _PROBLEM_KINDS = (
 
 
 def render_metrics(status: Mapping[str, Any], units: Mapping[int, LogicalUnit]) -> Iterator[bytes]:
-    """Yield the body of ``/metrics`` in the Prometheus text format, in parts of about ``_PART_BYTES``."""
+    """Yield the body of ``/metrics`` in the Prometheus text format, in parts of about ``_PART_BYTES``.
+
+    If ``status`` has the report of the peer as ``other``, the metrics include the latencies of its disks.
+    """
     text = b""
     for family in _Collector(status, units).collect():
         header = _render(family, [])
@@ -192,6 +201,32 @@ def _collect_snapshots(snapshots: Sequence[SnapshotFacts]) -> Iterator[Metric]:
         yield family
 
 
+def _collect_hosts(units: Sequence[_Json]) -> Iterator[Metric]:
+    labels = ["lun", "volume", "host", "direction"]
+    commands = CounterMetricFamily("pairvol_host_commands", "Commands from one host.", labels=labels)
+    moved = CounterMetricFamily("pairvol_host_bytes", "Bytes that one host has read or written.", labels=labels)
+    for unit in units:
+        for host in unit["hosts"]:
+            for key, direction in _DIRECTIONS.items():
+                values = [str(unit["lun"]), unit["volume"], host["host"], direction]
+                operations = host["io"].get(key, {})
+                commands.add_metric(values, operations.get("count", 0))
+                if key != "flushes":
+                    moved.add_metric(values, operations.get("total_bytes", 0))
+    yield from (commands, moved)
+
+
+def _collect_disks(name: str, site: str, units: Sequence[_Json], get_disk: Callable[[_Json], _Json]) -> Metric:
+    """Return the latencies of the backing stores at ``site``. ``get_disk`` returns the ``IoReport`` for a unit."""
+    text = f"Latency of the backing store at {site}, without reads from the page cache."
+    family = SummaryMetricFamily(name, text, labels=["lun", "volume", "direction"])
+    for unit in units:
+        for key, operations in get_disk(unit).items():
+            values = [str(unit["lun"]), unit["volume"], _DIRECTIONS[key]]
+            family.add_metric(values, operations.get("count", 0), operations.get("total_seconds", 0))
+    return family
+
+
 class _Collector:
     def __init__(self, status: Mapping[str, Any], units: Mapping[int, LogicalUnit]) -> None:
         self._units = units
@@ -212,6 +247,8 @@ class _Collector:
         yield from _collect_health(health)
         yield from self._collect_volumes(array["units"])
         yield from self._collect_commands(array["units"])
+        yield from _collect_hosts(array["units"])
+        yield _collect_disks("pairvol_disk_duration_seconds", "this site", array["units"], lambda unit: unit["disk"])
 
         sessions = GaugeMetricFamily("pairvol_sessions", "Logged-in iSCSI sessions.", labels=["portal_group"])
         groups = [str(session["portal_group"]) for session in array["sessions"]]
@@ -223,6 +260,7 @@ class _Collector:
             up = GaugeMetricFamily("pairvol_link_up", "1 if the replication link is up.", labels=["peer"])
             up.add_metric([health.sites[-1].name], link["up"])
             yield up
+            yield from self._collect_peer_latencies()
             yield from self._collect_pairs(self._status["pairs"])
 
             witness = health.sites[0].witness
@@ -232,6 +270,23 @@ class _Collector:
                 witness is not None and witness.is_needed,
             )
             yield from self._collect_witness(self._status["witness"])
+
+    def _collect_peer_latencies(self) -> Iterator[Metric]:
+        array = self._status["array"]
+        probes = array["link_round_trips"]
+        yield SummaryMetricFamily(
+            "pairvol_link_round_trip_seconds",
+            "Round trip of the replication link, with its queue and without any disk.",
+            probes.get("count", 0),
+            probes.get("total_seconds", 0),
+        )
+
+        at_peer = {}
+        with suppress(LookupError, TypeError, ValueError):  # the report is missing, from release 0.6.0, or malformed
+            used = (unit for unit in self._status["other"]["array"]["units"] if unit["pair"] and unit["disk"])
+            at_peer = {unit["pair"]: IoReport.from_json(unit["disk"]).as_json() for unit in used}
+        name = "pairvol_peer_disk_duration_seconds"
+        yield _collect_disks(name, "the other site", array["units"], lambda unit: at_peer.get(unit["pair"], {}))
 
     def _collect_witness(self, witness: Mapping[str, Any]) -> Iterator[Metric]:
         yield GaugeMetricFamily("pairvol_witness_usable", "1 if this array can use the witness.", witness["usable"])
@@ -277,8 +332,9 @@ class _Collector:
 
         for unit in units:
             io_stats = self._units[unit["lun"]].io_stats
-            assert io_stats is not None, "it has been reported"
-            for direction, flow in (("read", io_stats.reads), ("write", io_stats.writes)):
+            total = io_stats.sum_hosts()
+            flushes = {"flush": total.flushes} if total.flushes.count else {}
+            for direction, flow in {"read": total.reads, "write": total.writes, **flushes}.items():
                 buckets = list(zip(_BUCKETS, accumulate(flow.buckets), strict=True))
                 durations.add_metric([str(unit["lun"]), unit["volume"], direction], buckets, flow.total_seconds)
             if unit["pair"]:

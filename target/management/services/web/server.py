@@ -18,7 +18,6 @@ from storage_model.process.listening_sockets import ListeningSocket, Purpose
 from storage_model.quoting import quote
 from target.api.commands.events import Event
 from target.array.array import Array
-from target.array.report import enable_statistics
 from target.events.history import RECENT_EVENTS, select_events
 from target.events.summary import summarize
 from target.management.commands.status_document import build_status
@@ -26,7 +25,6 @@ from target.management.services.web import load_history
 from target.management.services.web.metrics import render_metrics
 from target.network.web_runner import WebRunner
 from target.runtime.background_tasks import BackgroundTasks
-from target.scsi.unit.io_statistics import IoStatistics
 
 log = logging.getLogger("pairvol.web")
 
@@ -71,7 +69,7 @@ class WebServer:
 
     async def start(self, address: Address) -> str:
         """Start listening and return the URL of the web UI. Raises UserError."""
-        self._sample_load()  # turns the statistics on
+        self._sample_load()
         self._load.discard_samples()  # the counters of a running array include all earlier I/O
         self._needs_token = not is_loopback(address.host)
 
@@ -93,9 +91,6 @@ class WebServer:
         self._tasks.add(asyncio.create_task(self._sample_load_forever()))
         return f"http://{next(iter(self._listener.bound), address)}/"
 
-    def _list_statistics(self) -> dict[str, IoStatistics]:
-        return {name: enable_statistics(volume.unit) for name, volume in self._array.volumes.items()}
-
     async def _sample_load_forever(self) -> None:
         while True:
             await asyncio.sleep(load_history.SAMPLE_SECONDS)
@@ -104,7 +99,8 @@ class WebServer:
     def _sample_load(self) -> None:
         peer = self._array.peer
         traffic = None if peer is None else peer.link.traffic
-        self._load.sample(time.monotonic(), time.time(), self._list_statistics(), traffic)
+        statistics = {name: volume.unit.io_stats for name, volume in self._array.volumes.items()}
+        self._load.sample(time.monotonic(), time.time(), statistics, traffic)
 
     @property
     def _token(self) -> Secret | None:
@@ -160,7 +156,8 @@ class WebServer:
 
     async def _get_metrics(self, request: web.Request) -> web.Response:
         turns = self._array.report_turns
-        status = build_status(self._array)
+        other = await self._get_peer_status()
+        status = build_status(self._array) | {"other": other}
         units = dict(self._array.units)  # a reload may remove one meanwhile
 
         parts = []

@@ -17,7 +17,7 @@ from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.campaigns.simulation.event_loop import Process
 from tests.campaigns.simulation.management.world import START_SECONDS, VAULT, World
-from tests.support.cdbs import read_cdb, write_cdb
+from tests.support.cdbs import SYNCHRONIZE_CACHE, read_cdb, write_cdb
 from tests.support.hand_written_sites import BLOCK
 
 Scenario = Callable[[World], Coroutine[Any, Any, None]]
@@ -50,7 +50,7 @@ async def _log_in(world: World, site: str, host: HostSettings | None) -> IscsiSe
 
 
 async def _transfer(
-    world: World, name: str, site: str, data: bytes | None, host: HostSettings | None = None
+    world: World, name: str, site: str, data: bytes | None, host: HostSettings | None = None, *, flushes: bool = False
 ) -> bytes | None:
     """Write ``data`` to a volume, or read it. Return None if the array refuses that."""
 
@@ -64,6 +64,8 @@ async def _transfer(
                 outcome = await execute_with_ua_retry(
                     session, lun, cdb, piece, _STEP_BYTES - len(piece), _TIMEOUT_SECONDS
                 )
+                if flushes and outcome.status == ScsiStatus.GOOD:
+                    outcome = await execute_with_ua_retry(session, lun, SYNCHRONIZE_CACHE, b"", 0, _TIMEOUT_SECONDS)
                 if outcome.status != ScsiStatus.GOOD:
                     return None
                 found += bytes(outcome.data_in)
@@ -75,8 +77,16 @@ async def _transfer(
     return await Process("host", world.network.machine("host"), world.loop).start(run())
 
 
-async def fill(world: World, name: str, data: bytes, site: str = "berlin", host: HostSettings | None = None) -> None:
-    assert await _transfer(world, name, site, data, host) is not None
+async def fill(
+    world: World,
+    name: str,
+    data: bytes,
+    site: str = "berlin",
+    host: HostSettings | None = None,
+    *,
+    flushes: bool = False,
+) -> None:
+    assert await _transfer(world, name, site, data, host, flushes=flushes) is not None
 
 
 async def is_writable(world: World, name: str, site: str, host: HostSettings | None = None) -> bool:

@@ -44,7 +44,16 @@ from target.management.services.join_service import JoinService
 from target.network.listener import Client
 from target.runtime.eager import EagerFuture
 from target.runtime.worker_threads import WorkerThreads
-from target.volumes import blocking_io, file_system, file_volume, inline_io, store_access, threaded_io, volume_identity
+from target.volumes import (
+    blocking_io,
+    file_system,
+    file_volume,
+    inline_io,
+    open_file,
+    store_access,
+    threaded_io,
+    volume_identity,
+)
 from target.volumes.file_system import PAGE_BYTES, RWF_DSYNC, FileExtents, PageCache
 from tests.campaigns.simulation.arrays import substituted
 from tests.campaigns.simulation.event_loop import PROCESS, Process
@@ -241,7 +250,7 @@ class World(Environment):
             (self.loop, "_asyncgen_finalizer_hook", lambda generator: None),  # it would revive a killed array's code
             (store_access, "threading", SimpleNamespace(Thread=self._make_thread)),
             (volume_identity, "Thread", self._make_thread),
-            (store_access, "monotonic", self.loop.time),
+            *((each, "monotonic", self.loop.time) for each in (store_access, open_file)),
             *((each, "monotonic", self.loop.time) for each in (file_volume, inline_io, threaded_io, blocking_io)),
             (file_system, "read_cached", _read_as_if_cached),
             (PageCache, "is_clean", _has_no_data),

@@ -105,12 +105,11 @@ def test_metrics_report_host_io_latency_and_claims(tmp_path: Path, require_tool:
         return site.thread.call(lambda: b"".join(metrics_of(build_status(site.array), site.array.units))).decode()
 
     with closing(ArrayPair(tmp_path)) as pair:
-        for site in (pair.a, pair.b):
-            scraped(site)
         disk = SCSI(pair.a.device(1), 512)
         for blocks in (8, 1, 256):  # one batched write, and two that take other paths
             disk.write10(0, blocks, bytes(blocks * 512))
             disk.read10(0, blocks)
+        disk.synchronizecache10(0, 0)
         pair.a.delay(1.1, on="read", lun=1)
         disk.read10(0, 1)
         pair.a.host().execute(Reserve6())
@@ -119,15 +118,17 @@ def test_metrics_report_host_io_latency_and_claims(tmp_path: Path, require_tool:
         a = scraped(pair.a)
         b = scraped(pair.b)
     for line in (
-        'duration_seconds_count{direction="write",lun="1",volume="data"} 3.0',
+        'command_duration_seconds_count{direction="write",lun="1",volume="data"} 3.0',
         'duration_seconds_bucket{direction="read",le="1.0",lun="1",volume="data"} 3.0',
         'duration_seconds_bucket{direction="read",le="5.0",lun="1",volume="data"} 4.0',
         f'written_bytes_total{{lun="1",volume="data"}} {265 * 512}',
+        'command_duration_seconds_count{direction="flush",lun="1",volume="data"} 1.0',
         'claims_total{outcome="won",pair="quorum"} 1.0',
         'pair_state{pair="data",state="in sync"} 1.0',
         'pair_primary{pair="data"} 1.0',
     ):
         assert line in a, a
+    assert re.search(rf'host_bytes_total{{direction="write",host="iqn[^"]+",lun="1",volume="data"}} {265 * 512}', a)
     assert not re.search("(?i:[ps][-_]vol\\b|stretched|serial)|PSU[ES]|PAIR|SMPL|COPY", a)
     assert 'claims_total{outcome="withdrawn",pair="quorum"} 1.0' in b
     referenced = set(

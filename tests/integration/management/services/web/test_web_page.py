@@ -177,6 +177,12 @@ async def test_page_shows_the_space_and_the_load_of_a_volume_and_the_link(tmp_pa
         heights = await browser.evaluate(_HEIGHTS)
         assert len(heights) == 3 and all(0 <= y < 99 for y in heights), "each plot has a point above its baseline"
         await check_page(browser, "load", "good", "IOPS", "Throughput", "Latency", "Replication link")
+        await browser.until_shown("#host-io tbody tr", "node1 berlin db – 24 commands, 3 MiB")
+        latencies = await browser.evaluate("latencies.innerText")
+        for row in ("link, round trip", "commands at berlin", "disk at berlin", "disk at paris"):
+            assert re.search(rf"{row}\t.*\([\d.]+\s[µm]?s\)", latencies), latencies
+        metrics = await browser.evaluate("fetch('metrics').then(response => response.text())")
+        assert re.search('pairvol_peer_disk_duration_seconds_count{direction="write",lun="0",volume="db"} [1-9]', metrics)
         assert not re.search("[PS]-VOL|PSU[ES]|stretched", await browser.evaluate("volumes.innerText"))
 
         await browser.evaluate("plotted.value = 'idle'; plotted.dispatchEvent(new Event('change'))")
