@@ -43,6 +43,16 @@ class HostReport(Message, frozen=True):
     io: IoReport
 
 
+class KeyReport(Message, frozen=True):
+    """The persistent reservation ``key``, in hexadecimal, that the initiator ``host`` has registered on ``paths``."""
+
+    key: str
+    host: str
+    paths: int
+    reservation: str
+    """The type of the reservation if one of those I_T nexuses holds it, or else ""."""
+
+
 class UnitReport(Message, frozen=True):
     """One volume in the report.
 
@@ -70,6 +80,7 @@ class UnitReport(Message, frozen=True):
     hosts: tuple[HostReport, ...] = ()
     disk: IoReport | None = None
     """The latencies of the backing store, without bytes. None in the report of release 0.6.0."""
+    keys: tuple[KeyReport, ...] = ()
 
 
 class SessionReport(Message, frozen=True):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import time
 from collections.abc import Callable, Collection, Mapping
@@ -17,6 +18,7 @@ from storage_model.pair.timeouts import STOP_FLUSH_TIMEOUT_SECONDS
 from storage_model.process.listening_sockets import ListeningSockets, probe_addresses
 from storage_model.process.local_users import is_own_or_shim_user
 from storage_model.process.locations import ISCSI_SOCKET
+from storage_model.process.log_rate_limit import SESSION_LOG_BURSTS, RateLimitedLog
 from target.api.array_report import ArrayReport
 from target.api.health_report import Health
 from target.api.protocol import JsonObject
@@ -105,6 +107,7 @@ class Array:
             list_allowed_hosts=lambda lun, known: self.portal.access.list_hosts(lun, known),
             saved_attachments=self._attachment_store,
             clock=time.monotonic,
+            should_log_reset=RateLimitedLog(logging.getLogger("pairvol.scsi"), *SESSION_LOG_BURSTS).should_log,
         )
 
         groups = all_portal_groups(config.portals, config.portal_groups)

@@ -11,11 +11,13 @@ from typing import TYPE_CHECKING
 from storage_model.nexus import ITNexus
 from storage_model.process.version import VERSION
 from storage_model.protocol.pair_cdb import is_host_name
+from storage_model.reservations.persistent import PersistentReservation
 from target.api.array_report import (
     NO_OPERATIONS,
     ArrayReport,
     HostReport,
     IoReport,
+    KeyReport,
     Operations,
     SessionReport,
     UnitReport,
@@ -52,7 +54,7 @@ def build_array_report(
 
     ``since`` is the array's start time as a Unix timestamp.
     If LUN masking restricts the nexus, the report has only its visible LUs, its own initiator's sessions, and no
-    array-wide problems. A host gets neither the sessions and I/O of other initiators nor the locations of backing
+    array-wide problems. A host gets neither the sessions, I/O and keys of other initiators nor the locations of backing
     stores.
     ``get_health`` returns the health of the given LUNs, or of the whole array for None.
     ``luns``, if given, restricts the LUs and the health. It may include volumes that are hidden from hosts.
@@ -124,10 +126,21 @@ def _report_io(counters: IoCounters) -> IoReport:
     return IoReport(*map(_report_operations, (counters.reads, counters.writes, counters.flushes)))
 
 
+def _report_keys(state: PersistentReservation) -> list[KeyReport]:
+    paths: dict[tuple[str, int], list[ITNexus]] = {}
+    for nexus, registration in state.registrations.items():
+        paths.setdefault((nexus.initiator_name, registration.key), []).append(nexus)
+    kind = str(state.reservation_type)
+    return [
+        KeyReport(hex(key), host, len(nexuses), kind if any(map(state.is_holder, nexuses)) else "")
+        for (host, key), nexuses in sorted(paths.items())
+    ]
+
+
 def _build_unit_report(
     unit: LogicalUnit, name: str, location: str, faults: FaultHooks, served: ServedVolumes, initiator: str | None
 ) -> UnitReport:
-    """Return the report of one LU. It lists the I/O of ``initiator``, or that of all initiators for None."""
+    """Return the report of one LU. It lists the I/O and the keys of ``initiator``, or of all for None."""
     hosts = [HostReport(host, _report_io(counters)) for host, counters in sorted(unit.io_stats.hosts.items())]
     disk = None if (volume := served.get(name)) is None else volume.store.io_counters
 
@@ -153,4 +166,5 @@ def _build_unit_report(
         "" if unit.gateway is None else unit.gateway.role,
         tuple(each for each in hosts if each.io != _NO_IO and initiator in (None, each.host)),
         _NO_IO if disk is None else _report_io(disk),
+        tuple(each for each in _report_keys(reservation.persistent) if initiator in (None, each.host)),
     )

@@ -60,6 +60,7 @@ def make_unit(
         config.lun,
         backend.decrypt(snapshot_filter),
         make_unit_identity(context, config, backend.volume_id),
+        name=config.name,
         reservation_store=reservations if can_persist else None,
         write_protected=config.write_protected,
         removable=config.removable,

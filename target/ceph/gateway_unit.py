@@ -13,6 +13,7 @@ from functools import partial
 from storage_model.errors import CheckCondition
 from storage_model.nexus import ITNexus
 from storage_model.protocol.unit_frames import UnitChange
+from storage_model.reservations.change_log import describe_update
 from storage_model.reservations.replicated import ReservationEffects, infer_unit_attentions
 from storage_model.reservations.request import PrOutRequest, Scsi2Action
 from storage_model.standards.scsi_cdb import PrOutAction
@@ -281,14 +282,17 @@ class GatewayUnit:
         effects = record.reservation_update.effects
         attentions = effects.attentions
         aborts = effects.aborts
+        requester: ITNexus | None = effects.requester
         if record.reservation_update.previous_version != before.reservation_update.update.version:
             # This gateway has missed an update, and the record has only the effects of the latest one.
             attentions, missed = infer_unit_attentions(before.reservation, record.reservation)
             aborts |= missed
+            requester = None
 
         self._reservation.set_state(record.reservation, None)
         self._reservation.establish_attentions(attentions)
-        log.info("LUN %d: %s", self._lu.lun, record.reservation)
+        text, marks = describe_update(*self._lu.log_name, before.reservation, record.reservation, requester)
+        log.info("%s %s: %s", *self._lu.log_name, text, extra=marks)
         return [self._reservation.abort(aborts, effects.requester, effects.tag).wait] if aborts else []
 
     async def _reset(self, condition: AscAscq) -> None:

@@ -95,6 +95,7 @@ class DeviceServer:
         list_allowed_hosts: Callable[[int, Collection[str]], Iterable[str]] = lambda lun, known: (),
         saved_attachments: SavedAttachments | None = None,
         clock: Callable[[], float] = lambda: 0.0,
+        should_log_reset: Callable[[str], bool] = lambda initiator_name: True,
     ) -> None:
         self.logical_units = logical_units
         self.clock = clock
@@ -119,7 +120,7 @@ class DeviceServer:
 
         self.attachments = Attachments() if saved_attachments is None else saved_attachments.attachments
         self.stale_hosts = StaleHosts(self.nexuses, self.attachments, list_allowed_hosts)
-        self.task_management = TaskManagement(self.nexuses, self.transports)
+        self.task_management = TaskManagement(self.nexuses, self.transports, should_log_reset)
         self._lifecycle = NexusLifecycle(self, self.stale_hosts, saved_attachments)
 
     @property

@@ -1,10 +1,12 @@
 """Task management functions and resets (SAM-5 6.3, 7). [C]"""
 
+import logging
 from asyncio import Event, create_task, gather
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
-from storage_model.errors import CheckCondition
-from storage_model.nexus import ITNexus
+from storage_model.errors import CheckCondition, list_names
+from storage_model.event_marks import EventMarks
+from storage_model.nexus import ITNexus, shorten_name
 from storage_model.protocol.unit_frames import UnitChange
 from storage_model.standards.scsi_cdb import RESERVE_OPCODES, OperationCode
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
@@ -19,13 +21,16 @@ from target.scsi.unit.transports import Transports
 
 PAIR_CONTROL_OPCODES = (OperationCode.PAIR_CONTROL_IN, OperationCode.PAIR_CONTROL_OUT)
 
+log = logging.getLogger("pairvol.scsi")
+
 
 class TaskManagement:
-    """The task manager for all logical units of one array."""
+    """The task manager for all logical units of one array. ``should_log`` limits the lines of each initiator."""
 
-    def __init__(self, nexuses: NexusTable, transports: Transports) -> None:
+    def __init__(self, nexuses: NexusTable, transports: Transports, should_log: Callable[[str], bool]) -> None:
         self._nexuses = nexuses
         self._transports = transports
+        self._should_log = should_log
 
     async def manage_tasks(
         self, nexus: ITNexus, function: TaskFunction, lun: int, referenced_tag: int
@@ -36,6 +41,7 @@ class TaskManagement:
                 # A cold reset would also end sessions that use LUs hidden from this nexus (RFC 7143 §11.5.1).
                 return TaskFunctionResponse.AUTHORIZATION_FAILED
             units = list(self._nexuses.visible_units(nexus).values())
+            self._log_request(nexus, function, "reset", units)
             return await self._reset_with_peers(nexus, units, AscAscq.SCSI_BUS_RESET_OCCURRED)
 
         if function is TaskFunction.TASK_REASSIGN:
@@ -47,6 +53,7 @@ class TaskManagement:
         if unit is None or nexus in unit.stale_nexuses:
             return TaskFunctionResponse.LUN_DOES_NOT_EXIST
         if function is TaskFunction.LOGICAL_UNIT_RESET:
+            self._log_request(nexus, function, "reset", [unit])
             return await self._reset_with_peers(nexus, [unit], AscAscq.BUS_DEVICE_RESET_FUNCTION_OCCURRED)
 
         if function is TaskFunction.ABORT_TASK:
@@ -57,12 +64,29 @@ class TaskManagement:
         elif function is TaskFunction.ABORT_TASK_SET:
             await abort_and_wait(unit, unit.tasks.find_by_nexus(nexus))
         elif function is TaskFunction.CLEAR_TASK_SET:
+            self._log_request(nexus, function, "aborted all commands of", [unit])
             condition = AscAscq.COMMANDS_CLEARED_BY_ANOTHER_INITIATOR
             cleared_nexuses = await self._clear_task_set(unit, nexus, condition)
             if not is_tas_set(unit):  # the other nexuses get a unit attention instead of a status (SAM-5 5.6)
                 for other in cleared_nexuses - {nexus}:
                     unit.unit_attentions.establish(condition, only=other)
         return TaskFunctionResponse.COMPLETE
+
+    def _log_request(self, sender: ITNexus, function: TaskFunction, verb: str, units: Sequence[LogicalUnit]) -> None:
+        """Log a function that affects other hosts. It is logged first, because it may wait long for their commands."""
+        if not units or not self._should_log(sender.initiator_name):
+            return
+
+        names = [name if kind == "volume" else f"{kind} {name}" for kind, name in (lu.log_name for lu in units)]
+        holders = sorted({each.initiator_name for lu in units if (each := lu.reservation.scsi2_holder)})
+        label = function.name.replace("_", " ")
+
+        def describe(format_name: Callable[[str], str], join: Callable[[Sequence[str]], str]) -> str:
+            reserved = f", which {join(list(map(format_name, holders)))} had reserved" if holders else ""
+            return f"{format_name(sender.initiator_name)} {verb} {join(names)}{reserved} ({label})"
+
+        marks = EventMarks(brief=describe(shorten_name, list_names))
+        log.info("task management: %s", describe(str, ", ".join), extra=marks)
 
     async def _reset_with_peers(
         self, sender: ITNexus, units: Sequence[LogicalUnit], condition: AscAscq

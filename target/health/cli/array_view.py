@@ -1,4 +1,4 @@
-"""Output of ``pairvol status -v``: the array, its volumes and its host sessions."""
+"""Output of ``pairvol status -v``: the array, its volumes, their keys and its host sessions."""
 
 from storage_model.options.sizes import format_bytes
 from target.api.array_report import ArrayReport, UnitReport
@@ -6,6 +6,7 @@ from target.runtime.output.blocks import TITLE, WARNING, Block, Paragraph, Style
 from target.runtime.output.times import format_duration
 
 _UNIT_COLUMNS = "LUN", "VOLUME", "SIZE", "READ", "WRITTEN", "RESERVED", "BACKING STORE"
+_KEY_COLUMNS = "VOLUME", "KEY", "HOST", "PATHS", "HOLDS"
 _SESSION_COLUMNS = "HOST", "ADDRESS", "PORTAL GROUP", "UPTIME"
 
 
@@ -20,6 +21,12 @@ def format_array_report(report: ArrayReport, before: ArrayReport | None = None) 
     seconds = 0.0 if before is None else report.now - before.now
     units = [_unit_row(unit, earlier.get(unit.lun), seconds) for unit in report.units]
 
+    keys = [
+        (unit.volume, each.key, each.host, str(each.paths), each.reservation or "-")
+        for unit in report.units
+        for each in unit.keys
+    ]
+    key_blocks: list[Block] = [Table(_KEY_COLUMNS, keys), ""] if keys else []
     sessions = [
         (session.initiator, session.address, str(session.portal_group), format_duration(report.now - session.since))
         for session in report.sessions
@@ -32,6 +39,7 @@ def format_array_report(report: ArrayReport, before: ArrayReport | None = None) 
         "",
         Table(_UNIT_COLUMNS, units, details=("RESERVED", "BACKING STORE")),
         "",
+        *key_blocks,
         Table(_SESSION_COLUMNS, sessions),
     ]
 

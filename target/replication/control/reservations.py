@@ -19,12 +19,12 @@ from dataclasses import dataclass, replace
 from typing import Protocol
 
 from storage_model.errors import CheckCondition, RemoteProtocolError
-from storage_model.event_marks import EventMarks
 from storage_model.formats import encode_json
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import Owner, PairRefused
 from storage_model.pair.states import PairRole, Refusal
 from storage_model.protocol.link_frames import Answer, Frame, FrameType, decode_payload
+from storage_model.reservations.change_log import describe_update
 from storage_model.reservations.persistent import PersistentReservation, ReservationChange
 from storage_model.reservations.replicated import (
     SECOND_ARRAY_PORT_OFFSET,
@@ -638,15 +638,18 @@ class PairReservations:
         Return an event that is set when those commands have ended.
         """
         effects = proposal.effects
-        await self._save(ReservationRecord(proposal.update))
+        await self._save(ReservationRecord(proposal.update), effects.requester)
         self._establish_attentions(effects.attentions)
         aborts_done = self._abort(effects.aborts, effects)
         if (effects.requester, effects.tag) in self._local_requests:
             self._local_requests[effects.requester, effects.tag] = aborts_done
         return aborts_done
 
-    async def _save(self, record: ReservationRecord) -> None:
-        """Persist ``record``, and then enforce it at the logical unit. Raises VolumeError."""
+    async def _save(self, record: ReservationRecord, requester: ITNexus | None = None) -> None:
+        """Persist ``record``, and then enforce it at the logical unit. Raises VolumeError.
+
+        ``requester`` has sent the command that led to the committed update, if that is known.
+        """
         before = self.record.committed
         if self._replica.saving.is_retired:
             raise MediumFailure("reservations not saved: a configuration reload has changed the pair")
@@ -658,14 +661,14 @@ class PairReservations:
         if record.committed is not before:
             registered = before.state.registrations or record.committed.state.registrations
             name = self._replica.identity.name
-            brief = f"reservation update committed: {record.committed.state}"
+            text, marks = describe_update("pair", name, before.state, record.committed.state, requester)
             log.log(
                 logging.INFO if registered else logging.DEBUG,  # cluster software repeats RESERVE every few seconds
-                "pair %s: reservation update %d.%d committed: %s",
+                "pair %s: reservation update %d.%d: %s",
                 name,
                 *record.committed.version,
-                record.committed.state,
-                extra=EventMarks(object_type="pair", object_name=name, brief=brief),
+                text,
+                extra=marks,
             )
 
     def _update_unit(self) -> None:

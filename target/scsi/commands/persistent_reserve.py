@@ -2,11 +2,11 @@
 
 import logging
 from collections.abc import Sequence
-from enum import IntEnum
 
 from storage_model.errors import CheckCondition
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import PairRefused
+from storage_model.reservations.change_log import describe_update
 from storage_model.reservations.persistent import PersistentReservation, Registration, ReservationChange
 from storage_model.reservations.replicated import SECOND_ARRAY_PORT_OFFSET
 from storage_model.reservations.request import PrOutRequest
@@ -148,7 +148,7 @@ async def persistent_reserve_out(context: CommandContext) -> TaskOutcome:
         if change.state.aptpl and not lu.aptpl.is_supported:
             raise invalid_parameter(aptpl_byte)
 
-        await _apply_change(context, request.service_action, change)
+        await _apply_change(context, change)
         unit.establish_attentions(change.attentions)
         aborts = request.service_action is PrOutAction.PREEMPT_AND_ABORT
         aborts_ended = unit.abort(change.preempted, task.nexus, task.tag) if aborts else None
@@ -177,27 +177,15 @@ def _parse_request(context: CommandContext) -> PrOutRequest:
     return PrOutRequest(task.nexus, task.tag, action, cdb[2], bytes(parameters), target_ports)
 
 
-async def _apply_change(context: CommandContext, action: IntEnum, change: ReservationChange) -> None:
+async def _apply_change(context: CommandContext, change: ReservationChange) -> None:
     lu = context.lu
     old = lu.reservation.persistent
+    new = change.state
     try:
-        await lu.aptpl.apply(change.state)
+        await lu.aptpl.apply(new)
     except MediumFailure as error:
         raise report_persist_failure(context, error) from None
-    _log_change(context.task.lun, context.task.nexus, action, old, change.state)
 
-
-def _log_change(
-    lun: int, nexus: ITNexus, action: IntEnum, old: PersistentReservation, new: PersistentReservation
-) -> None:
-    if (old.registrations, old.reservation_type, old.holder) == (new.registrations, new.reservation_type, new.holder):
-        return
-    registration = new.registrations.get(nexus)
-    log.info(
-        "LUN %d: %s by %s (%s): %s",
-        lun,
-        action.name.replace("_", " "),
-        nexus,
-        "not registered" if registration is None else f"key {registration.key:#x}",
-        new,
-    )
+    if (old.registrations, old.reservation_type, old.holder) != (new.registrations, new.reservation_type, new.holder):
+        text, marks = describe_update(*lu.log_name, old, new, context.task.nexus)
+        log.info("%s %s: %s", *lu.log_name, text, extra=marks)

@@ -85,7 +85,10 @@ async def test_every_reservation_change_is_logged(pr, caplog):
     await pr.reserve(WE_RO)
     await pr.reserve(WE_RO)
     lines = [record.getMessage() for record in caplog.records]
+    host = NEXUS_A.initiator_name
+    kind = "write exclusive registrants only"
+    rest = f"through ISID {NEXUS_A.isid.hex()}; the reservations are now: 1 registered"
     assert lines == [
-        f"LUN 0: REGISTER by {NEXUS_A} (key 0xa): 1 registered, not reserved",
-        f"LUN 0: RESERVE by {NEXUS_A} (key 0xa): 1 registered, write exclusive registrants only held by {NEXUS_A}",
+        f"LUN 0: {host} registered key 0xa, {rest}, not reserved",
+        f"LUN 0: {host} took the reservation ({kind}), {rest}, {kind} held by {NEXUS_A}",
     ]
