@@ -16,6 +16,8 @@ class EventMarks(TypedDict, total=False):
     object_name: str
     brief: str
     is_local: bool
+    is_attempt: bool
+    count: int
 
 
 STEP = EventMarks(is_step=True)

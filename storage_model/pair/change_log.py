@@ -17,6 +17,12 @@ _DATA_CAUSES = {
 }
 
 
+class LateCause(str):
+    """The cause of a suspension with which a replica catches up. The peer or the crash has had an event before."""
+
+    __slots__ = ()
+
+
 class ChangeText(NamedTuple):
     """The texts for one change, without the name of the pair."""
 
@@ -52,13 +58,16 @@ def describe_change(
     if "owner" in changes and after.committed.owner is not None:
         headlines.append(describe_owner_change(before.committed.owner, after.committed.owner, identity.sites))
 
-    # An array learns of its peer's takeover only when it returns. The peer's words would read as a second takeover.
+    # An array learns of its peer's takeover only when it returns. The peer has reported that, at its true time.
     is_superseded = _is_takeover(before.committed, after.committed) and after.committed.p_serial != identity.serial
     if is_superseded and new["role"] == PairRole.S_VOL.label:
-        site = identity.sites.of(identity.serial)
-        headlines.append(f"{site} {'became' if 'role' in changes else 'remains'} the secondary")
-        if new["data"] == DataState.STALE.name:
-            headlines.append("its replica is stale")
+        brief = f"{identity.sites.of(identity.serial)} {'became' if 'role' in changes else 'remains'} the secondary"
+        stale = ", and its replica is stale" if new["data"] == DataState.STALE.name else ""
+        return ChangeText(full, brief + stale, is_step=False, is_local=True)
+
+    if isinstance(fault, LateCause) and before.committed == after.committed and before.state is not after.state:
+        brief = f"the replica at {identity.sites.of(identity.serial)} has recorded the suspension: {fault}"
+        return ChangeText(full, brief, is_step=False, is_local=True)
 
     # Within an epoch, the arrays share only the end of a copy.
     is_copy_end = before.state is PairState.COPY and after.state is PairState.PAIR

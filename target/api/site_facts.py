@@ -274,6 +274,8 @@ class LinkFacts(Message, frozen=True):
     """True if ``site rekey link`` has begun at this array, and has not finished in the usual time."""
     is_target_shared: bool = False
     """True if both sites have one target name, and so one LUN space."""
+    has_peer_stopped: bool = False
+    """True if the last connection has ended with a clean stop of the peer."""
 
     @property
     def peer_name(self) -> str:

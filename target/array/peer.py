@@ -357,6 +357,7 @@ class Peer:
 
     def announce_stop(self) -> None:
         """Inform the peer of a planned stop, and leave the tiebreaks to it from now on."""
+        self.link.is_stopping = True
         self._failover.announce_stop()
 
     def start_resync_wait(self) -> ResyncWait:

@@ -1,13 +1,15 @@
 """The log lines of operator commands, with their origin and outcome. The event history records them. [IO]"""
 
+import asyncio
 import logging
+from collections import Counter
 from collections.abc import Callable
 
 from storage_model.errors import CheckCondition
-from storage_model.event_marks import EventMarks
+from storage_model.event_marks import STEP, EventMarks
 from storage_model.nexus import ITNexus, shorten_name
 from storage_model.pair.states import Refusal
-from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimitedLog
+from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, ClientLogRateLimit
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.site_names import SiteNames
 from target.api.commands.events import make_printable
@@ -25,6 +27,8 @@ _PUBLIC_ARGUMENTS = frozenset(
 _REFUSALS = {(refusal.sense_key, refusal.asc_ascq): refusal for refusal in Refusal}
 _ARBITRATION_ACTIONS = (PairOut.RESYNC, PairOut.SWAP_RESYNC, PairOut.WITHDRAW)
 _MAX_VALUE_LENGTH = 223
+_MAX_COUNTED_REFUSALS = 256
+"""The number of different refusals whose repetitions are counted while the rate limit omits them."""
 
 
 class CommandLog:
@@ -32,13 +36,24 @@ class CommandLog:
 
     def __init__(self, sites: SiteNames) -> None:
         self._sites = sites
-        self._refusals = RateLimitedLog(log, *PRE_LOGIN_LOG_BURSTS)
+        self._refusals = ClientLogRateLimit(*PRE_LOGIN_LOG_BURSTS)
+        self._omitted: Counter[tuple[str, str, str]] = Counter()
 
     def log_refusal(self, command: str, origin: str, reason: object, host: str = "") -> None:
         """Log a refused command. ``host`` replaces ``origin`` in the short view of events."""
-        if self._refusals.should_log(origin):
-            marks = EventMarks(brief=f"{command} by {host}: refused: {reason}" if host else "")
-            log.info("%s by %s: refused: %s", command, origin, reason, extra=marks)
+        key = command, origin, str(reason)
+        suppressed = self._refusals.try_acquire(asyncio.get_running_loop().time(), origin)
+        if suppressed is None:
+            self._omitted[key] += 1
+            if len(self._omitted) > _MAX_COUNTED_REFUSALS:
+                del self._omitted[next(iter(self._omitted))]
+            return
+
+        if suppressed:
+            log.info("log rate limit: %d refused commands were not logged", suppressed, extra=STEP)
+        brief = f"{command} by {host}: refused: {reason}" if host else ""
+        marks = EventMarks(brief=brief, is_attempt=True, count=1 + self._omitted.pop(key, 0))
+        log.info("%s by %s: refused: %s", command, origin, reason, extra=marks)
 
     def begin_pair_control(
         self, portal: IscsiPortal, nexus: ITNexus, unit: LogicalUnit, command: PairControlOut

@@ -290,9 +290,9 @@ class EventHistory:
         """Return the latest ``count`` events of both sites, oldest first."""
         return select_events(self.local.list_latest(count) + self.peer_copy.list_latest(count))[-count:]
 
-    def record(self, level: int, category: str, template: str, text: str) -> None:
+    def record(self, level: int, category: str, template: str, text: str, brief: str = "") -> None:
         """Add an event that is not logged. ``template`` is the part of ``text`` that all events of its kind share."""
-        self.local.add(_build_event(time.time(), self.site, level, category, template, text, {}))
+        self.local.add(_build_event(time.time(), self.site, level, category, template, text, {"brief": brief}))
 
     def _record_lifecycle(self, level: int, what: str, detail: str) -> None:
         self.record(level, "array", what, f"{what}: {detail}")

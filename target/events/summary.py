@@ -1,19 +1,23 @@
 """The short view of events: one line for each thing that happened.
 
-The view omits steps, and merges the reports of one change from both sites and from several pairs. It relies on the
-marks of the logging calls (``storage_model.event_marks``), and so shows an event without marks in full.
+The view omits steps, merges the reports of one change from both sites and from several pairs, and then counts the
+repetitions of each line. It relies on the marks of the logging calls (``storage_model.event_marks``), and so shows an
+event without marks in full.
 """
 
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import replace
+from math import inf
 
 from storage_model.errors import list_names
 from target.api.commands.events import Event
 
 MERGE_SECONDS = 2.0
 """The longest time between two reports of one change. If the sites' clocks differ by more, each site has its line."""
+REPEAT_SECONDS = 120.0
+"""The longest pause between two repetitions that share a line. It exceeds the usual intervals of cluster software."""
 
 
 def summarize(events: Sequence[Event]) -> list[Event]:
@@ -21,17 +25,19 @@ def summarize(events: Sequence[Event]) -> list[Event]:
 
     A merged event has the time and the ID of its first report, and its sites as ``a, b``.
     """
-    return [_merge(reports) for reports in _group(events)]
+    return _count_repetitions([_merge(reports) for reports in _group(events)])
 
 
 class LiveSummary:
     """The short view of events that arrive in batches.
 
     A line is held back for one batch, because the other site's report or the end of a command may be in the next one.
+    An attempt that a host keeps repeating is returned only once. ``shown`` are the lines of the earlier events.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, shown: Sequence[Event] = ()) -> None:
         self._held: list[Event] = []
+        self._attempted_at = {_identify_line(each): each.last_time or each.time for each in shown if each.is_attempt}
 
     def add(self, events: Sequence[Event]) -> list[Event]:
         """Take the next batch, which may be empty, and return the lines that are now due."""
@@ -45,7 +51,39 @@ class LiveSummary:
                 due_count = count
 
         self._held = [event for reports in lines[due_count:] for event in reports]
-        return [_merge(reports) for reports in lines[:due_count]]
+        return list(filter(self._note_if_new, map(_merge, lines[:due_count])))
+
+    def _note_if_new(self, line: Event) -> bool:
+        if not line.is_attempt:
+            return True
+        key = _identify_line(line)
+        is_new = line.time - self._attempted_at.get(key, -inf) > REPEAT_SECONDS
+        self._attempted_at[key] = line.time
+        return is_new
+
+
+def _identify_line(line: Event) -> Hashable:
+    return line.site, line.level, line.text
+
+
+def _count_repetitions(lines: Sequence[Event]) -> list[Event]:
+    """Merge each line into the previous equal one, if it follows that directly or is an attempt.
+
+    A state that changes and changes back therefore keeps its lines, and their order.
+    """
+    counted: list[Event] = []
+    latest: dict[Hashable, int] = {}  # the index of each kind of line
+    for line in lines:
+        key = _identify_line(line)
+        index = latest.get(key)
+        if index is not None and (line.is_attempt or index == len(counted) - 1):
+            first = counted[index]
+            if line.time - (first.last_time or first.time) <= REPEAT_SECONDS:
+                counted[index] = replace(first, count=first.count + line.count, last_time=line.time)
+                continue
+        latest[key] = len(counted)
+        counted.append(line)
+    return counted
 
 
 def _omit_steps(events: Sequence[Event]) -> Iterator[Event]:
@@ -97,17 +135,17 @@ def _join(lines: Sequence[list[Event]], get_scope: Callable[[list[Event]], Hasha
 
 def _identify_change(event: Event) -> Hashable:
     """Return a key that is equal for the reports of one change."""
-    if not event.brief:  # equal full texts prove nothing, because "this array" differs between the sites
-        return event.id
-    return event.brief, event.level, event.object_type, event.site if event.is_local else ""
+    return event.brief or event.text, event.level, event.object_type
 
 
 def _merge(reports: Sequence[Event]) -> Event:
     first = reports[0]
-    sites = ", ".join(sorted({event.site for event in reports if event.site}))
+    sites = sorted({event.site for event in reports if event.site})
 
     text = first.brief or first.text
     if first.object_type:
         names = list_names(sorted({event.object_name for event in reports}))
         text = f"{first.object_type} {names}: {text}"
-    return replace(first, site=sites, text=text, object_type="", object_name="", brief="")
+    if first.is_local and len(sites) > 1:
+        text += " (at each site)"
+    return replace(first, site=", ".join(sites), text=text, object_type="", object_name="", brief="")

@@ -47,7 +47,9 @@ class HealthEvents:
 
         if health.title != self._title:
             text = f"health: {self._title} -> {health.format_headline()}"
-            self._history.record(_LOG_LEVELS[health.level], "health", health.level, text)
+            # A healthy summary starts with the reporting site, so it would keep both sites' events from merging.
+            brief = f"health: {self._title} -> {health.title}" if health.level is Level.HEALTHY else ""
+            self._history.record(_LOG_LEVELS[health.level], "health", health.level, text, brief)
             self._title = health.title
 
 

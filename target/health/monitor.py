@@ -726,6 +726,7 @@ class HealthMonitor:
             peer_release=peer.release.latest,
             is_rekey_overdue=self._is_rekey_overdue(now),
             is_target_shared=peer.shared_target.is_shared,
+            has_peer_stopped=link.has_peer_stopped,
         )
 
     def _is_rekey_overdue(self, now: float) -> bool:

@@ -85,7 +85,7 @@ class TaskManagement:
             reserved = f", which {join(list(map(format_name, holders)))} had reserved" if holders else ""
             return f"{format_name(sender.initiator_name)} {verb} {join(names)}{reserved} ({label})"
 
-        marks = EventMarks(brief=describe(shorten_name, list_names))
+        marks = EventMarks(brief=describe(shorten_name, list_names), is_attempt=True)
         log.info("task management: %s", describe(str, ", ".join), extra=marks)
 
     async def _reset_with_peers(

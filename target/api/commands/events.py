@@ -41,9 +41,15 @@ class Event(Message, frozen=True):
     Without a type, the short view does not name the object either.
     """
     brief: str = ""
-    """The text for the short view, which merges the reports that have the same one. Without it, ``text`` is shown."""
+    """The text for the short view, which merges the reports that have the same one. Without it, ``text`` is used."""
     is_local: bool = False
-    """True if ``brief`` is about ``site`` alone, as in "the local disk", and is not merged with the other site's."""
+    """True if ``brief`` is about ``site`` alone, as in "the local disk", so that two reports are two changes."""
+    is_attempt: bool = False
+    """True for a request that hosts keep repeating. The short view has one line for it, whatever happens in between."""
+    count: int = 1
+    """The number of occurrences: more than one if a rate limit has omitted some, or the short view has merged them."""
+    last_time: Annotated[float, Meta(ge=0, lt=_MAX_TIME)] = 0.0
+    """In the short view, the time of the last of several occurrences. Otherwise 0."""
 
     def as_json(self) -> dict[str, Any]:
         return asdict(self)  # faster than the general conversion, because a command can return thousands of events

@@ -10,13 +10,13 @@ from datetime import datetime
 
 from storage_model.errors import UserError
 from target.api.client import ApiClient
-from target.api.commands.events import EVENTS, EventsRequest, EventsResult
+from target.api.commands.events import EVENTS, Event, EventsRequest, EventsResult
 from target.catalog.periods import parse_interval
 from target.command_line.client import Call, choosing_command, print_result
 from target.command_line.connection import SiteRule
 from target.events.summary import LiveSummary, summarize
 from target.runtime.output.blocks import BAD, WARNING, Block, Paragraph, Styled
-from target.runtime.output.times import format_time
+from target.runtime.output.times import TimeForm, format_time
 
 _FOLLOW_SECONDS = 1.0
 _LEVEL_STYLES = {"warning": WARNING, "error": BAD}
@@ -50,10 +50,18 @@ def _format_events(result: EventsResult) -> Iterator[Block]:
     for event in result.events:
         when = format_time(event.time)
         label = f"{when}  {event.site:{width}}  {event.level:7}  "
-        yield Paragraph(Styled(label, _LEVEL_STYLES.get(event.level, "")), event.text)
+        yield Paragraph(Styled(label, _LEVEL_STYLES.get(event.level, "")), event.text + _format_count(event))
     if not result.events:
         yield "no matching events"
     yield from (Paragraph("note: ", note) for note in result.notes)
+
+
+def _format_count(event: Event) -> str:
+    if not event.last_time:
+        return ""
+    is_same_day = format_time(event.last_time, TimeForm.DATE) == format_time(event.time, TimeForm.DATE)
+    until = format_time(event.last_time, TimeForm.CLOCK if is_same_day else TimeForm.FULL)
+    return f" ({event.count} times, until {until})"
 
 
 def _format_summary(result: EventsResult) -> Iterator[Block]:
@@ -71,7 +79,7 @@ def _is_summarized(args: argparse.Namespace) -> bool:
 async def _follow(api: ApiClient, args: argparse.Namespace, result: EventsResult) -> None:
     """With --follow, print the events that come after those of ``result``, until interrupted."""
     request = EventsRequest.from_json(args.request)
-    summary = LiveSummary()
+    summary = LiveSummary(summarize(result.events))
     while args.follow:
         await asyncio.sleep(_FOLLOW_SECONDS)
         result = await api.call(EVENTS, replace(request, after=result.cursor))

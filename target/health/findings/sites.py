@@ -268,9 +268,12 @@ def check_link(local: SiteFacts) -> Iterator[Finding]:
         yield Finding(Kind.INCOMPATIBLE, peer, text, detail, link.since, site=peer, fixes=fixes)
         return
 
-    detail = f"it may be down, or {'cut off' if is_serving else 'serving alone'}"
+    # Nothing shows whether a stopped peer has started again behind a cut link.
+    text = "stopped" if link.has_peer_stopped else "no answer"
+    detail = "it has not connected since; " if link.has_peer_stopped else ""
+    detail += f"it may be down, or {'cut off' if is_serving else 'serving alone'}"
     detail += link.down_reason and f" ({link.down_reason})"
-    yield Finding(Kind.LINK_DOWN, peer, "no answer", detail, link.since, site=peer, fixes=fixes)
+    yield Finding(Kind.LINK_DOWN, peer, text, detail, link.since, site=peer, fixes=fixes)
 
 
 def check_versions(local: SiteFacts) -> Iterator[Finding]:

@@ -31,7 +31,6 @@ from target.management.commands.status_document import UNRESTRICTED_NEXUS
 from target.management.execution.context import (
     Context,
     PeerSession,
-    is_link_trusted,
     require_second_site,
     require_trusted_link,
     step,
@@ -119,7 +118,8 @@ class ArrayPairs:
 
     def _require_peer(self) -> PeerSession:
         peer = self._context.peer
-        if not is_link_trusted(self._context.array):
+        link = require_second_site(self._context.array).link
+        if link.is_up and not link.is_trusted:  # after a link loss, the call reports that
             raise UserError(f"the link to {peer.site} is not authenticated", fix=f"run this command at {peer.site}")
         return peer
 

@@ -17,7 +17,7 @@ from target.management.execution.context import Context, handles, step
 COPY_INTERVAL_SECONDS = 2.0
 """How often an array fetches its peer's new events. If a site is lost, the copy lacks the events of this period."""
 _PAGE_EVENTS = 100  # RPC frames bypass the link's scheduler, so they must be small
-_EVENT_OVERHEAD_BYTES = 352  # the JSON of an event without its texts
+_EVENT_OVERHEAD_BYTES = 416  # the JSON of an event without its texts
 
 
 @handles(EVENTS)

@@ -67,7 +67,9 @@ def is_link_trusted(array: Array) -> bool:
 
 
 def require_trusted_link(array: Array) -> None:
-    """Raise UserError unless the peer may change or lock this array."""
+    """Raise UserError unless the peer may change or lock this array. That is PeerUnavailable if the link is down."""
+    if array.peer is not None and not array.peer.link.is_up:
+        raise PeerUnavailable(f"the link to {array.config.peer_site_name} is down", fix="see pairvol health")
     if not is_link_trusted(array):
         raise UserError(
             f"the link to {array.config.peer_site_name} is not authenticated, so it carries no configuration changes",

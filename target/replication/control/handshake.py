@@ -8,6 +8,7 @@ import logging
 from dataclasses import replace
 
 from storage_model.formats import encode_json
+from storage_model.pair.change_log import LateCause
 from storage_model.pair.precedence import compute_precedence
 from storage_model.pair.record import MIRRORED_STATES, SUSPENDED_STATES, PairEpoch, PairRefused, Restart
 from storage_model.pair.states import PairRole, PairState, Refusal
@@ -339,9 +340,8 @@ class Handshake:
             if lost:
                 await replica.group.suspend(replica, f"{replica.sites.peer} reports a disk that has lost writes")
             else:
-                await replica.group.suspend(
-                    replica, f"{replica.sites.peer} suspended the pair while the arrays were disconnected"
-                )
+                cause = LateCause(f"{replica.sites.peer} suspended the pair while the arrays were disconnected")
+                await replica.group.suspend(replica, cause)
 
         is_suspended = status.state in (PairState.PSUS, PairState.PSUE)
         if is_suspended and status.has_unmirrored_writes and replica.role is PairRole.S_VOL:

@@ -22,7 +22,7 @@ from storage_model.site_names import SiteNames
 from storage_model.volume import Buffer
 from target.replication.link.interface import LinkDown
 from target.replication.link.probe import LinkProbe
-from target.replication.link.protocol import LinkEvent, LinkOpened, LinkProtocol
+from target.replication.link.protocol import STOPPED_REASON, LinkEvent, LinkOpened, LinkProtocol
 from target.replication.link.scheduler import LinkScheduler
 from target.replication.link.send_window import MIN_WINDOW_BYTES, SendWindow
 from target.replication.link.tls import LinkTls, TlsStream, detach_unless_tls
@@ -178,6 +178,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._request_progress = self._answer_progress = (0, 0)
 
         self._close_reason = ""
+        self._has_announced_stop = False
         self.is_established = False
         self.peer_certificate = b""
         """The certificate that the peer has presented, in DER format; empty without TLS."""
@@ -197,6 +198,16 @@ class LinkConnection(asyncio.BufferedProtocol):
     def peer_release(self) -> Release | None:
         """The release that the peer has announced on this connection."""
         return self._link.peer_release
+
+    @property
+    def has_peer_stopped(self) -> bool:
+        """Whether the peer has ended this connection with a clean stop."""
+        return self._link.has_peer_stopped
+
+    @property
+    def is_clean_stop(self) -> bool:
+        """Whether either array has ended this connection with a clean stop."""
+        return self._has_announced_stop or self._link.has_peer_stopped
 
     @property
     def close_reason(self) -> str:
@@ -633,6 +644,11 @@ class LinkConnection(asyncio.BufferedProtocol):
         """Send ``reason`` to the peer in a REFUSED frame and disconnect."""
         self._link.reject(reason)
         self.disconnect(reason)
+
+    def announce_stop(self) -> None:
+        """Queue the frame by which the peer tells the close that must follow from a crash."""
+        self._has_announced_stop = True
+        self._link.reject(STOPPED_REASON)
 
     def disconnect(self, reason: str) -> None:
         """Send the queued data and close the connection. Requests in flight fail with LinkDown."""

@@ -38,6 +38,8 @@ from storage_model.volume import Buffer
 _MAX_REASON_LENGTH = 300
 _MIN_HELLO_BYTES = 32 << 10
 """HELLO is padded to this length, so that the link does not come up on a path that drops full-size packets."""
+STOPPED_REASON = "the array has stopped"
+"""The payload of the REFUSED frame that ends a clean stop. It is part of the protocol; release 0.6.0 only logs it."""
 _OWN_FRAMES = frozenset((FrameType.HELLO, FrameType.ACCEPT, FrameType.REFUSED, FrameType.PING, FrameType.ANSWERS))
 """The frames that this module interprets after the handshake."""
 
@@ -91,6 +93,8 @@ class LinkProtocol:
         self._has_sent_hello = False
         self._is_established = False
         self._has_failed = False
+        self.has_peer_stopped = False
+        """True once the peer has reported its clean stop."""
         self._last_received = now
         self._last_sent = now
 
@@ -128,6 +132,9 @@ class LinkProtocol:
         if frame.type is FrameType.REFUSED:
             self._has_failed = True
             reason = bytes(frame.payload[: 4 * _MAX_REASON_LENGTH]).decode(errors="replace")
+            if reason == STOPPED_REASON and self._is_established:
+                self.has_peer_stopped = True
+                return [LinkFailed(f"{self._sites.peer} has stopped")]
             return [self._refused_by_peer(sanitize_reason(reason))]
 
         if self._peer is None:

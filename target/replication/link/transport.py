@@ -150,6 +150,10 @@ class LinkTransport:
 
     on_other_protocol: Callable[[socket.socket], None] | None = None
     """If set, receives the socket of each client of a TLS listener that does not begin with a TLS handshake."""
+    is_stopping = False
+    """Set when the array begins to stop, so that :meth:`stop` reports that to the peer."""
+    has_peer_stopped = False
+    """True from the peer's clean stop until the next connection."""
 
     def __init__(
         self,
@@ -350,6 +354,8 @@ class LinkTransport:
         if self._dialer is not None:
             self._dialer.cancel()
             await asyncio.gather(self._dialer, return_exceptions=True)
+        if self.is_stopping and self._connection is not None:
+            self._connection.announce_stop()
         self.close()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         if self.handler_count:
@@ -512,6 +518,8 @@ class LinkTransport:
         name = self.sites.peer_site or f"peer {self._peer_name}"
         if is_awaited:
             log.info("replication link: waiting for the first start of %s: %s", name, self.down_reason, extra=STEP)
+        elif self.has_peer_stopped:
+            log.info("replication link: waiting for %s to start again: %s", name, self.down_reason, extra=STEP)
         else:
             log.warning("replication link: %s at %s; retrying", name, self.down_reason)
 
@@ -594,6 +602,7 @@ class LinkTransport:
         self._connection = connection
         self.scheduler.set_window(connection.window)
         self.down_reason = ""
+        self.has_peer_stopped = False
         self._rejections.reasons.clear()
         self.probe.on_link_changed(is_up=True)
         log.info("link to %s is up", self._peer_name, extra=EventMarks(brief="replication link is up"))
@@ -628,7 +637,10 @@ class LinkTransport:
             self._connection = None
             self.down_reason = reason
             self.probe.on_link_changed(is_up=False)
-            log.warning("link to %s is down: %s", self._peer_name, reason)
+            self.has_peer_stopped = connection.has_peer_stopped
+            level = logging.INFO if connection.is_clean_stop else logging.WARNING
+            marks = EventMarks(is_step=connection.is_clean_stop and not self.has_peer_stopped)
+            log.log(level, "link to %s is down: %s", self._peer_name, reason, extra=marks)
             self.handler_count += 1
             self._disconnect_task = asyncio.create_task(self._run_handler(self.on_disconnected(reason), connection))
             self._tasks.add(self._disconnect_task)

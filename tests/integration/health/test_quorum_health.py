@@ -275,7 +275,8 @@ async def test_array_that_continues_alone_advises_no_takeover(cluster: QuorumSit
     standby = await scan(await (await cluster.add_host("node2", survivor, GROUP)).log_in())
     await (cluster.sites.paris.kill() if survivor == "berlin" else cluster.sites.berlin.stop())
 
-    report = await until_health(cluster, survivor, f"(?s)^AT RISK.*no answer.*{survivor} has the only current.*")
+    cause = "no answer" if survivor == "berlin" else "stopped"
+    report = await until_health(cluster, survivor, f"(?s)^AT RISK.*{cause}.*{survivor} has the only current.*")
     assert "takeover" not in report[0]
     assert re.search(f"node2 +{survivor} +standby +yes", await cluster.run("status", survivor))
     if survivor == "berlin":

@@ -10,7 +10,7 @@ import pytest
 
 from target.api.commands.events import Event
 from target.events.history import select_events
-from target.events.summary import MERGE_SECONDS, LiveSummary, summarize
+from target.events.summary import MERGE_SECONDS, REPEAT_SECONDS, LiveSummary, summarize
 
 
 def event(time: float, site: str, text: str, level: str = "info", **marks: Any) -> Event:
@@ -51,10 +51,10 @@ def test_sites_are_merged_only_if_they_report_the_same_objects() -> None:
     assert show(summarize(events)) == ["[a] pair db: down", "[b] pair db, log: down"]
 
 
-def test_local_change_is_merged_across_pairs_but_not_across_sites() -> None:
+def test_local_change_of_both_sites_is_marked_as_two_changes() -> None:
     events = [change(0, site, "the local disk failed", pair) for site in "ab" for pair in ("db", "log")]
     lines = summarize([replace(each, is_local=True) for each in events])
-    assert show(lines) == [f"[{site}] pair db, log: the local disk failed" for site in "ab"]
+    assert show(lines) == ["[a, b] pair db, log: the local disk failed (at each site)"]
 
 
 def test_name_finds_a_pair_that_the_merged_line_only_counts() -> None:
@@ -97,11 +97,39 @@ def test_late_report_has_its_own_line() -> None:
     assert [line.site for line in summarize(events)] == ["a", "b"]
 
 
-def test_events_without_marks_are_shown_as_they_are() -> None:
+def test_events_without_marks_are_shown_in_full_and_merged_if_equal() -> None:
     """Release 0.5.0 stores and sends these fields only."""
     fields = {"time": 1.0, "level": "info", "category": "array", "kind": "1", "text": "configuration reloaded"}
     events = [Event.from_json(fields | {"id": site, "site": site, "subject": ""}) for site in ("a", "b")]
-    assert summarize(events) == events
+    assert summarize(events[:1]) == events[:1]
+    assert show(summarize(events)) == ["[a, b] configuration reloaded"]
+
+
+def test_attempts_of_two_hosts_have_one_line_each_whatever_happens_between():
+    events = []
+    for second in range(0, 500, 5):
+        events += [event(second, "b", f"{host} refused", is_attempt=True) for host in ("node2", "node3")]
+        events.append(event(second + 1, "a", f"snapshot {second}"))
+    events.append(event(500, "b", "node2 refused", is_attempt=True, count=6))  # five were not logged
+    events.append(event(501 + REPEAT_SECONDS, "b", "node2 refused", is_attempt=True))
+
+    lines = [(each.text, each.time, each.count, each.last_time) for each in summarize(events) if each.is_attempt]
+    assert lines == [
+        ("node2 refused", 0, 106, 500),
+        ("node3 refused", 0, 100, 495),
+        ("node2 refused", 501 + REPEAT_SECONDS, 1, 0),
+    ]
+
+
+def test_other_events_are_counted_only_if_nothing_is_between_them():
+    lines = summarize([change(10 * index, "a", brief) for index, brief in enumerate(("up", "up", "down", "up"))])
+    assert [(each.text, each.count) for each in lines] == [("pair db: up", 2), ("pair db: down", 1), ("pair db: up", 1)]
+
+
+def test_live_view_shows_a_repeated_attempt_once():
+    attempts = [event(time, "b", "refused", is_attempt=True) for time in (0, 100, 200, 201 + REPEAT_SECONDS)]
+    live = LiveSummary(summarize(attempts[:1]))
+    assert [line for batch in ([attempts[1]], attempts[2:], []) for line in live.add(batch)] == attempts[3:]
 
 
 def test_live_view_merges_across_two_batches_and_repeats_no_line() -> None:

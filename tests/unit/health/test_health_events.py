@@ -26,7 +26,7 @@ RISK = [Level.AT_RISK, Level.HEALTHY]
 def test_volume_command_causes_an_event_only_if_it_is_stuck(samples: list[list[Kind]], levels: list[Level]) -> None:
     reports = [add_headline(Health(findings=tuple(Finding(kind, "db", "") for kind in each))) for each in samples]
     recorded: list[Level] = []
-    history = SimpleNamespace(record=lambda log_level, category, level, text: recorded.append(level))
+    history = SimpleNamespace(record=lambda log_level, category, level, text, brief: recorded.append(level))
     events = HealthEvents(cast(Any, history))
     for now, health in enumerate(reports, 1):
         events.record(health, now, is_peer_new=False)
@@ -42,7 +42,7 @@ def test_wait_for_a_new_peer_alone_is_an_event_only_if_it_lasts(
 ) -> None:
     health = add_headline(Health(findings=tuple(Finding(kind, "paris", "") for kind in kinds)))
     recorded: list[Level] = []
-    history = SimpleNamespace(record=lambda log_level, category, level, text: recorded.append(level))
+    history = SimpleNamespace(record=lambda log_level, category, level, text, brief: recorded.append(level))
     events = HealthEvents(cast(Any, history))
 
     counts = []

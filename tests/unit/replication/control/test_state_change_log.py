@@ -74,12 +74,25 @@ async def test_returning_array_reports_its_new_role_and_not_a_second_takeover(ca
         await pair.connect()
         await pair.until_failover_ready()
         cause = f"automatic takeover by array {pair.b.identity.serial}"
-        result = f"array {pair.a.identity.serial} became the secondary, its replica is stale"
+        result = f"array {pair.a.identity.serial} became the secondary, and its replica is stale"
     events = [make_event(record, "") for record in caplog.records]
     assert [(each.brief, each.is_local) for each in events if cause in each.text] == [
         (f"in sync -> suspended: {cause}", False),
-        (f"in sync -> suspended, {result}: {cause}", True),
+        (result, True),
     ]
+
+
+async def test_returning_secondary_does_not_report_a_second_suspension(caplog: pytest.LogCaptureFixture) -> None:
+    async with active_active_pair() as pair:
+        await pair.b.crash()
+        assert await write(pair.a, 1, "after")
+        await pair.b.start()
+        await pair.connect()
+        await pair.until_failover_ready()
+        recorded = f"the replica at array {pair.b.identity.serial} has recorded the suspension"
+    events = [make_event(record, "") for record in caplog.records]
+    first, second = (each.brief for each in events if "in sync -> suspended" in each.text)
+    assert first.startswith("in sync -> suspended") and second.startswith(recorded)
 
 
 async def test_fault_is_marked_as_local_and_the_end_of_a_copy_is_not(caplog: pytest.LogCaptureFixture) -> None:
