@@ -2,6 +2,7 @@
 
 from storage_model.formats import Message
 from target.api.health_report import Health
+from target.api.site_facts import Service
 
 
 class FaultReport(Message, frozen=True):
@@ -81,6 +82,8 @@ class UnitReport(Message, frozen=True):
     disk: IoReport | None = None
     """The latencies of the backing store, without bytes. None in the report of release 0.6.0."""
     keys: tuple[KeyReport, ...] = ()
+    service: Service = Service.UNKNOWN
+    """The treatment of hosts' I/O at this array."""
 
 
 class SessionReport(Message, frozen=True):
@@ -120,3 +123,5 @@ class ArrayReport(Message, frozen=True):
     """The directory of the admin socket, or "" if the array has none or the requester is a host."""
     link_round_trips: Operations = NO_OPERATIONS
     """The probes of the replication link. Their latency includes its queue, but no disk."""
+    allowed_hosts: tuple[str, ...] = ()
+    """The hosts that an access rule names, even if they are not logged in. Empty if the requester is a host."""

@@ -23,6 +23,7 @@ from target.api.array_report import (
     UnitReport,
 )
 from target.api.health_report import Health
+from target.api.site_facts import Service
 from target.configuration.config import ArrayConfig
 from target.configuration.volume_files import base_directory
 from target.iscsi.portal import IscsiPortal
@@ -74,11 +75,13 @@ def build_array_report(
 
     volumes = {volume.lun: volume for volume in config.volumes if volume.lun in visible}
     base = base_directory(config)
+    services = {summary.lun: summary.service[0] for summary in summaries if summary.service}
     units = []
     for lun, volume in sorted(volumes.items()):
         location = (volume.remote_url or "memory") if volume.file is None else str(base / volume.file)
         shown = "hidden" if is_host else location
-        units.append(_build_unit_report(visible[lun], volume.name, shown, server.faults, served, initiator))
+        unit = _build_unit_report(visible[lun], volume.name, shown, server.faults, served, initiator)
+        units.append(replace(unit, service=services.get(lun, Service.UNKNOWN)))
 
     sessions = _report_sessions(portal, initiator)
     return ArrayReport(
@@ -95,6 +98,7 @@ def build_array_report(
         replace(health, volumes=summaries),
         state_dir="" if is_host or config.state_dir is None else os.path.abspath(config.state_dir),
         link_round_trips=NO_OPERATIONS if peer is None else _report_operations(peer.link.traffic.round_trips),
+        allowed_hosts=tuple(filter(is_host_name, portal.access.list_named_hosts())) if sees_all_sessions else (),
     )
 
 

@@ -102,6 +102,11 @@ class AccessControl:
             return ALLOW_ALL
         return AccessRule(mask=LunMask(self.open_luns, can_see_exports=False)) if self.open_luns else None
 
+    def list_named_hosts(self) -> list[str]:
+        """Return the initiators that a rule names without a pattern."""
+        names = {normalise_name(rule.initiator) for rule in self.rules if rule.initiator != NOBODY}
+        return sorted(filter(_PATTERN_CHARACTERS.isdisjoint, names))
+
     def list_hosts(self, lun: int, known: Collection[str]) -> list[str]:
         """Return the initiators that a rule for ``lun`` names, and those of ``known`` that its pattern matches."""
         hosts: set[str] = set()

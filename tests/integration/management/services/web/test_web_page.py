@@ -26,7 +26,7 @@ from tests.support.browser import DEADLINE_SECONDS, Browser, open_browser
 from tests.support.cdbs import RESERVE_6, write_cdb
 from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
-from tests.support.managed_sites import ManagedSite
+from tests.support.managed_sites import ManagedSite, ManagedSites
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, manage
 from tests.support.quorum_sites import quorum_sites, send
 from tests.support.witness_process import WitnessProcess
@@ -182,7 +182,7 @@ async def test_page_shows_the_space_and_the_load_of_a_volume_and_the_link(tmp_pa
         for row in ("link, round trip", "commands at berlin", "disk at berlin", "disk at paris"):
             assert re.search(rf"{row}\t.*\([\d.]+\s[µm]?s\)", latencies), latencies
         metrics = await browser.evaluate("fetch('metrics').then(response => response.text())")
-        assert re.search('pairvol_peer_disk_duration_seconds_count{direction="write",lun="0",volume="db"} [1-9]', metrics)
+        assert re.search('peer_disk_duration_seconds_count{direction="write",lun="0",volume="db"} [1-9]', metrics)
         assert not re.search("[PS]-VOL|PSU[ES]|stretched", await browser.evaluate("volumes.innerText"))
 
         await browser.evaluate("plotted.value = 'idle'; plotted.dispatchEvent(new Event('change'))")
@@ -246,3 +246,76 @@ async def test_page_and_metrics_show_a_backup_at_its_source_and_vault(tmp_path: 
             await browser.call("Page.navigate", url=f"http://{site.options.http}/metrics")
             await browser.until_shown("pre", "pairvol_schedule_age_seconds{", 'scope="db"}')
         transfer.cancel()
+
+
+async def read_volume_rows(browser):
+    cells = "row => [...row.cells].map(cell => cell.innerText.split(/\\s+/).join(' '))"
+    rows = await browser.evaluate(f"[...volumes.tBodies[0].rows].map({cells})")
+    return {row[0].split()[0]: row[1:] for row in rows}
+
+
+@pytest.mark.slow
+async def test_page_needs_its_password_beyond_loopback_and_has_the_facts_of_status(tmp_path, browser):
+    async with ManagedSites(tmp_path) as sites:
+        berlin = sites.berlin
+        port = free_port()
+        await berlin.manage("site set --http", address=f"0.0.0.0:{port}")
+        for site, options in (
+            ("berlin", "db 4M --active-active"),
+            ("berlin", "quorum 16M --quorum"),
+            ("berlin", "here 4M --local"),
+            ("paris", "there 4M --local"),
+        ):
+            assert (await sites.cli(site, "volume", "add", *options.split())).status == 0
+        await berlin.manage("host add", name="iqn.2026-11.org.example:node1", volumes=["db"])
+
+        await browser.call("Page.navigate", url=f"http://anybody:wrong@127.0.0.1:{port}/")
+        assert await browser.evaluate("document.querySelector('#health')") is None
+        password = (berlin.state / "secrets/http.token").read_text().strip()
+        await browser.call("Page.navigate", url=f"http://anybody:{password}@127.0.0.1:{port}/")
+        await check_page(browser, "new", "good", "node1 not logged in", "in sync, protected", "the next RESERVE wins")
+        await browser.until_shown("#volume-plots svg")
+
+        hosts = await browser.evaluate("[...document.querySelectorAll('.hosts')].map(each => each.innerText)")
+        assert hosts == ["node1 not logged in"] * 2
+        alarms = "document.querySelectorAll('main :is(.bad, .warning, .cut):not(#events *)').length"
+        assert await browser.evaluate(alarms) == 0
+        rows = await read_volume_rows(browser)
+        is_berlin_left = await browser.evaluate("volumes.tHead.rows[0].cells[1].innerText") == "berlin"
+        at_berlin, _, at_paris = rows["db"] if is_berlin_left else reversed(rows["db"])
+        assert at_berlin.startswith("serving primary") and at_paris.startswith("serving secondary")
+        assert rows["here"] == rows["there"][::-1] and "serving" in " ".join(rows["here"])
+
+
+@pytest.mark.slow
+async def test_events_stay_in_place_and_the_warning_about_old_data_stays_in_view(tmp_path, browser):
+    address = f"127.0.0.1:{free_port()}"
+    state = tmp_path / "state"
+    options = "--portal=127.0.0.1:0", "--volume=4MiB", f"--http={address}", f"--state-dir={state}"
+
+    async def add_events(names):
+        for name in names:  # each also makes the table of snapshots above the events longer
+            await manage(state, "snapshot create", name="volume0", snapshot=f"s{name}")
+        await browser.until_shown("#events", f"snapshot s{name})")
+
+    async with running(ArrayProgram(tmp_path, *options, name="array")) as array:
+        await browser.emulate(1200)
+        await browser.call("Emulation.setTimezoneOverride", timezoneId="Asia/Kolkata")
+        await browser.call("Page.navigate", url=f"http://{address}/")
+        await add_events(range(4))
+        await browser.evaluate("""
+            document.querySelector("#events-box").style.height = "6rem";
+            row = events.tBodies[0].rows[2];
+            row.scrollIntoView({ block: "center" });
+            getSelection().selectAllChildren(row.cells[3]);
+        """)
+        place = "[row.isConnected, Math.round(row.getBoundingClientRect().top), String(getSelection())]"
+        _, top, selected = await browser.evaluate(place)
+        await add_events(range(4, 7))
+        assert await browser.evaluate(place) == [True, pytest.approx(top, abs=2), selected]
+        assert (await browser.evaluate("row.cells[0].innerText")).endswith(" UTC+5:30")
+
+        await array.stop()
+        await browser.until_shown("#outdated:not([hidden])", "this page shows the state of")
+        await browser.evaluate("scrollTo(0, document.body.scrollHeight)")
+        assert await browser.evaluate("scrollY > 0 && document.elementFromPoint(600, 5).id") == "outdated"
