@@ -49,7 +49,8 @@ class LostWrites:
         """Record that the flush ``number`` has succeeded. Raises MediumFailure if earlier writes are still lost."""
         self.unflushed.end_flush(number)
         self.needs_first_flush = False
-        self.raise_if_any()
+        if self.unflushed.lost_ranges:  # saves a Python call for each flush
+            self.raise_if_any()
 
     def clear(self) -> bool:
         """Forget the lost ranges, and discard pending writeback errors. Return True if there were any of either."""

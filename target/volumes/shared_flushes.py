@@ -218,7 +218,7 @@ class SharedFlushes:
         """Flush the disk, and pass the result on to the commands that follow this flush."""
         unflushed = self._volume.unflushed
         number = unflushed.begin_flush()
-        if self._volume.is_writing:
+        if not is_early and self._volume.is_writing:  # _flush_early has just found no write in flight
             unflushed.require_flush()  # this flush may pass over that write, whose end is not recorded after an abort
 
         followers = self._followers = []
