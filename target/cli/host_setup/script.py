@@ -16,6 +16,7 @@ from target.api.commands.hosts import HostAddResult, HostPaths, HostShim, HostVo
 from target.cli.host_setup.multipath import list_sections
 
 _FUNCTIONS = Path(__file__).with_name("functions.sh")
+_LOGIN_UNIT = Path(__file__).parents[1] / "units/pairvol-login.service"
 _READ_AHEAD_KIB = 1024
 """For confirmed reads. Twice as much gains little, and nearly doubles the time of a page fault on a mapped file."""
 _PLAIN_WORD = re.compile(r"\w[\w#+.:=@,-]*")
@@ -53,6 +54,7 @@ def format_script(host: HostAddResult) -> str:
         *_format_loop("each_path", paths),
         *_format_loop("each_volume", _name_volumes(host)),
         *_format_sections(host),
+        *_format_function("print_login_unit", _format_printing(_LOGIN_UNIT.read_text(encoding="utf-8"))),
     ]
     lines += ["", *_FUNCTIONS.read_text(encoding="utf-8").splitlines(), ""]
     lines += [format_command("warn {}", escape_controls(warning)) for warning in list_warnings(host)]
@@ -169,6 +171,12 @@ def _format_sections(host: HostAddResult) -> list[str]:
         body += [format_command("    {} \\", line) for line in section.text.splitlines()]
         body.append(')"')
     return _format_function("each_section", body)
+
+
+def _format_printing(text: str) -> list[str]:
+    """Return the lines of a command that prints ``text``."""
+    *lines, last = (format_command("    {}", line) for line in text.splitlines())
+    return ["printf '%s\\n' \\", *(f"{line} \\" for line in lines), last]
 
 
 def _format_function(name: str, body: list[str]) -> list[str]:

@@ -215,18 +215,22 @@ async def test_disk_reported_as_ready_returns_after_a_reboot(sites: ClusterSites
     assert time.monotonic() - began < DEFAULT_LOGIN_SECONDS
     assert "skipping berlin's portal [::1]:3260,1;" in printed and "/dev/pairvol/db is ready" in printed
     retries = await node.run("iscsiadm -m node -o show | grep initial_login_retry_max")
-    assert re.findall(r"\d+", retries) == ["8", "8"]
+    assert re.findall(r"\d+", retries) == ["1", "1"]
 
     # The record of a site's former address stays, but the boot tries it only once.
     former = "iscsiadm -m node -T $(iscsiadm -m node | sed -n '1s/.* //p') -p 10.99.0.77:3260,1"
     await node.run(f"{former} -o new; {former} -o update -n node.startup -v automatic")
     assert "skipping the portal 10.99.0.77:3260,1" in await set_up(sites, node)
 
+    # The boot does not wait for a lost site either, and the host logs in there when it returns.
+    await sites.kill_array(1)
     began = time.monotonic()
     await reboot(node)
-    await until_two_paths(node, wwid)
-    await node.until("! systemctl is-active open-iscsi | grep -x activating")
+    await node.until("systemctl is-active pairvol-login")
     assert time.monotonic() - began < DEFAULT_LOGIN_SECONDS
+    await sites.start_array(1)
+    await sites.until_whole()
+    await until_two_paths(node, wwid)
     assert await list_portals(node) == PORTALS
 
 

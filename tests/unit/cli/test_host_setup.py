@@ -13,6 +13,7 @@ from storage_model.options.token import ShimToken
 from target.api.commands.hosts import HostAddResult, HostPaths, HostShim, HostVolume, Portal
 from target.catalog.catalog import Account
 from target.cli.host_setup.script import format_script
+from target.cli.systemd import UNITS
 
 BERLIN = HostPaths("berlin", "iqn.first", (Portal("192.0.2.1:3260", 1),), (HostVolume("db", 0, "3a"),), False)
 OSLO = HostPaths("oslo", "iqn.second", (Portal("192.0.2.7:3260", 1),), (HostVolume("db", 0, "3b"),), False)
@@ -149,6 +150,17 @@ def test_only_a_device_section_counts_as_own_settings(tmp_path: Path, section: s
     assert (result.returncode == 0) == is_kept
 
 
+def test_host_gets_a_copy_of_the_login_unit_until_it_has_a_shim(tmp_path: Path) -> None:
+    unit = tmp_path / "pairvol-login.service"
+    fakes = f'OWN_LOGIN_UNIT={unit}; has_repeated_logins() {{ :; }}; quietly() {{ echo "$@"; }}'
+    result = run_sh(replace_steps(make_host(BERLIN), f"{fakes}; install_login_unit"))
+    assert result.stdout == "systemctl enable pairvol-login\n", result.stderr
+    assert unit.read_text().partition("\n")[2] == (UNITS / unit.name).read_text()
+
+    result = run_sh(replace_steps(make_host(BERLIN), f"{fakes}; shim_token=a; install_login_unit"))
+    assert result.stdout == "systemctl reenable pairvol-login\n" and not unit.exists()
+
+
 def test_file_of_the_administrator_is_kept(tmp_path: Path) -> None:
     (tmp_path / "name-db.rules").write_text("# mine\n")
     assert declare_volumes(BERLIN, tmp_path) == {"name-db.rules": "# mine\n"}
@@ -220,6 +232,7 @@ def run_with_records(directory: Path, records: dict[str, int], commands: str) ->
 
     site = replace(BERLIN, portals=(Portal("1:1", 1), Portal("2:1", 1)))
     settings = f"cd {directory}; records=records; SESSIONS=sessions; ISCSID_CONF=iscsid.conf; reachable={FIRST}"
+    settings += "; has_repeated_logins() { false; }"
     result = run_sh(replace_steps(make_host(site), f"step=test; {settings}; {FAKE_ISCSIADM}{commands}"))
     after = {file.name: int(file.read_text()) for file in (directory / "records").iterdir()}
     return result.returncode, result.stderr, after
@@ -229,6 +242,9 @@ def run_with_records(directory: Path, records: dict[str, int], commands: str) ->
     ("host", "before", "status", "after", "skipped"),
     [
         pytest.param(BOTH, {}, 0, {FIRST: 5, SECOND: 5}, [], id="all portals answer"),
+        pytest.param(
+            f"{BOTH}; has_repeated_logins() {{ :; }}", {FIRST: 5}, 0, {FIRST: 1, SECOND: 1}, [], id="unit repeats them"
+        ),
         pytest.param(":", {}, 0, {FIRST: 5}, [SECOND], id="new portal is dropped"),
         pytest.param(":", {SECOND: 5}, 0, {FIRST: 5, SECOND: 1}, [SECOND], id="earlier login stays"),
         pytest.param(
