@@ -46,17 +46,18 @@ def list_members(shim: str, quorum_lun: int) -> tuple[str, Members]:
 
     Raises DiskError.
     """
+    group, luns = list_luns(shim, quorum_lun)
+    disks = linux.list_disks(shim)
+    return group, {name: disks[lun].find_map() if lun in disks else None for name, lun in luns.items()}
+
+
+def list_luns(shim: str, quorum_lun: int) -> tuple[str, dict[str, int]]:
+    """Like :func:`list_members`, but return the LUN of each data volume. Raises DiskError."""
     groups = _list_groups(linux.find_disk(shim, quorum_lun))
     group = next((name for name, luns in groups.items() if quorum_lun in luns.values()), None)
     if group is None:
         raise DiskError(f"the quorum disk at LUN {quorum_lun} is no longer replicated; see pairvol status")
-
-    disks = linux.list_disks(shim)
-    members: Members = {}
-    for name, lun in groups[group].items():
-        if lun != quorum_lun:
-            members[name] = disks[lun].find_map() if lun in disks else None
-    return group, members
+    return group, {name: lun for name, lun in groups[group].items() if lun != quorum_lun}
 
 
 def check_closed(maps: Iterable[MultipathMap | None]) -> None:

@@ -7,11 +7,11 @@ only part of the defender that waits for multipathd.
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from initiator_shim.resource_agent import journal, keys, ownership
+from initiator_shim.resource_agent import attachment, journal, keys, ownership
 from initiator_shim.resource_agent.linux import MultipathMap
 from initiator_shim.resource_agent.ownership import DiskError, DiskPath
 from initiator_shim.resource_agent.state import StateFile, Tenure
-from initiator_shim.resource_agent.volume import NOT_ATTACHED, Volume
+from initiator_shim.resource_agent.volume import CANNOT_ATTACH, Volume
 
 
 class _Problems:
@@ -41,7 +41,8 @@ class _Problems:
 class Upkeep:
     """The data volumes of one win of ``quorum``. ``initial`` are those of the start.
 
-    ``list_volumes`` returns the group's present volumes by name, with None for one that is not attached.
+    ``list_volumes`` returns the group's present volumes by name, with None for one that is not attached. ``attach``
+    attaches the volume of a name.
     """
 
     def __init__(
@@ -49,17 +50,22 @@ class Upkeep:
         quorum: DiskPath,
         initial: list[Volume],
         list_volumes: Callable[[], dict[str, Volume | None]],
+        attach: Callable[[str], None],
         state: StateFile,
         tenure: Tenure,
     ) -> None:
         self._quorum = quorum
         self._list_volumes = list_volumes
+        self._attach = attach
         self._state = state
         self._tenure = tenure
         self._volumes = {volume.name: volume for volume in initial}
         self._initial_maps = {volume.map for volume in initial}
         self._queueing_maps: set[MultipathMap] = set()
         self._cleared_maps: set[MultipathMap] = set()
+        self._scanned_maps: set[MultipathMap] = set()
+        self._missing: list[str] = []
+        """The volumes to attach. One whose map the administrator has removed since the win is not among them."""
         self._has_array = False
         """True if the array behind the shim has answered in the latest round."""
         self._group_problems = _Problems()
@@ -93,7 +99,7 @@ class Upkeep:
         self._has_array = has_array
 
     def update_maps(self) -> None:
-        """Complete the start's changes of the maps, and follow growth."""
+        """Complete the start's changes of the maps, follow growth, and attach new volumes."""
         if not self._state.read().has_started:
             return
         problems = self._map_problems
@@ -106,7 +112,13 @@ class Upkeep:
                 with problems.reporting(f"{volume.name}: cannot follow its growth"):
                     volume.follow_growth()
                 with problems.reporting(f"{volume.name}: cannot add a path"):
+                    if volume.map not in self._scanned_maps and volume.scan_other_sessions():
+                        self._scanned_maps.add(volume.map)
                     volume.add_returning_paths()
+
+        for name in self._missing if self._has_array and not self._tenure.is_lost else ():
+            with problems.reporting(f"{name}: {CANNOT_ATTACH}"):
+                self._attach(name)
 
     def _restore_queueing(self, multipath_map: MultipathMap) -> None:
         # A round can outlast the loss of the quorum disk, after which queued I/O would block the unmount.
@@ -116,12 +128,14 @@ class Upkeep:
 
     def _update_volumes(self) -> None:
         volumes = {}
+        missing = []
         for name, found in self._list_volumes().items():
             # A volume that has only lost its path through the shim can still be written on another.
             if volume := found or self._volumes.get(name):
                 volumes[name] = volume
-            else:
-                self._group_problems.report(f"{name}: {NOT_ATTACHED}")
+            if volume is None or (found and attachment.lacks_name(name)):
+                missing.append(name)
+        self._missing = missing
 
         known_maps = self._state.read().maps
         present_maps = {volume.map for volume in volumes.values()}

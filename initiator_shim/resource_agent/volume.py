@@ -8,6 +8,7 @@ from initiator_shim.resource_agent.linux import LinuxDisk, MultipathMap
 from initiator_shim.resource_agent.ownership import DataVolume, DiskError
 
 NOT_ATTACHED = "this node has no multipath map of it through the shim; repeat the node's setup from pairvol host add"
+CANNOT_ATTACH = "repeat the node's setup from pairvol host add, because the agent cannot attach it"
 
 _CAPACITY = struct.Struct(">QI")
 _READ_CAPACITY_16 = struct.pack(">BB8xI2x", 0x9E, 0x10, _CAPACITY.size)
@@ -84,6 +85,15 @@ class Volume:
         first_block = self._find_shim_disk().execute(_READ_FIRST_BLOCK, data_in_length=block_bytes)
         if first_block[510:512] == _MBR_SIGNATURE:
             self.map.map_partitions()
+
+    def scan_other_sessions(self) -> bool:
+        """Look for the volume in each session that has the quorum disk. Return False if one has to wait."""
+        known = {disk.session for disk in self.map.list_disks()}
+        lacking = [disk for disk in self._quorum.list_paths() if disk.session not in known]
+        reachable = self._omit_lost_site(lacking)
+        for disk in reachable:
+            disk.scan(self._find_shim_disk().lun)
+        return reachable == lacking
 
     def add_returning_paths(self) -> None:
         """Add the paths that are online again, after a growth has removed them from the map."""

@@ -174,6 +174,9 @@ class FakeKernel:
         devices = Devices.of(_get_lun(multipath_map.path))
         return [devices.near, devices.far]
 
+    def list_paths(self, disk: LinuxDisk) -> list[LinuxDisk]:
+        return self.list_disks(MultipathMap(disk.path))
+
     def _rescan(self, disk: LinuxDisk) -> None:
         capacity = self.execute(disk, READ_CAPACITY_10, data_in_length=8)
         self.sizes[disk.path] = (int.from_bytes(capacity[:4]) + 1) * int.from_bytes(capacity[4:])
@@ -247,6 +250,8 @@ class FakeKernel:
                     holders[:] = [each for each in holders if each != mapping]
             case "udevadm", "trigger":
                 self.triggered.add(mapping)
+            case "udevadm", "info":  # no setup script has run here, so the agent attaches no volume
+                pass
             case program:
                 raise AssertionError(program)
         return ""

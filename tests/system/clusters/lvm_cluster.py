@@ -46,19 +46,28 @@ async def do_ordinary_work(cluster: QuorumCluster, owner: Node, standby: Node) -
     await cluster.follow("Grow a volume", as_node1=owner)
     await cluster.follow("Check a standby", as_node1=owner)
 
-    await _add_volume_as_advised(cluster, "mail")
-
-
-async def _add_volume_as_advised(cluster: QuorumCluster, name: str) -> None:
-    """Add a volume to the group, and run only the lines that health prints for the nodes."""
-    await cluster.sites.cli(0, "volume", "add", name, "16M", "--group", "shop")
-    for node in cluster.nodes:
-        read_health = partial(cluster.sites.run, node.site, "health")
-        pattern = f"To set up {node.name}, .*: (.* --script .*) ssh HOST sh"
-        await wait_for_output(read_health, pattern, status=1)
-        (line,) = re.findall(pattern, (await read_health()).output)
-        await cluster.run(Command(node.name, f"{line} sh"))
+    # The owner attaches a new volume by itself, and health advises the standby's setup.
+    await cluster.sites.cli(0, "volume", "add", "mail", "16M", "--group", "shop")
+    await until_attached(owner, "mail")
+    read_health = partial(cluster.sites.run, standby.site, "health")
+    pattern = f"To set up {standby.name}, .*: (.* --script .*) ssh HOST sh"
+    await wait_for_output(read_health, pattern, status=1)
+    (line,) = re.findall(pattern, (await read_health()).output)
+    await cluster.run(Command(standby.name, f"{line} sh"))
     await cluster.sites.until_whole()
+
+
+async def add_scanned_volume(cluster: QuorumCluster, name: str) -> None:
+    """Add a volume, and only rescan on the standby. That satisfies health, and leaves the rest to the next start."""
+    _, standby = await cluster.until_whole()
+    await cluster.sites.cli(0, "volume", "add", name, "16M", "--group", "shop")
+    await standby.run("iscsiadm -m session --rescan")
+    await cluster.sites.until_whole()
+
+
+async def until_attached(node: Node, name: str) -> None:
+    """Wait until a volume has its name, and a map with a path to each site."""
+    await node.until(f"[ $(ls /sys/block/$(basename $(realpath /dev/pairvol/{name}))/slaves | wc -l) = 2 ]")
 
 
 async def change_secrets(cluster: QuorumCluster, owner: Node, standby: Node) -> None:

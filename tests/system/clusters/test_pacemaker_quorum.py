@@ -21,7 +21,15 @@ from initiator_shim.resource_agent.ownership import RENEWAL_TIMEOUT_SECONDS
 from target.testing.harness.waiting import wait_until
 from tests.support.health_waits import wait_for_output
 from tests.system.clusters.drbd_cluster import running_drbd_cluster
-from tests.system.clusters.lvm_cluster import LvmCluster, add_postgresql, change_secrets, do_ordinary_work, query
+from tests.system.clusters.lvm_cluster import (
+    LvmCluster,
+    add_postgresql,
+    add_scanned_volume,
+    change_secrets,
+    do_ordinary_work,
+    query,
+    until_attached,
+)
 from tests.system.clusters.pcs_cluster import (
     PcsCluster,
     add_power_switches,
@@ -712,8 +720,11 @@ async def check_power_cut(cluster: QuorumCluster, report: Report) -> None:
 async def check_ordinary_work(cluster: QuorumCluster, report: Report) -> None:
     assert (await check_fault(cluster, do_ordinary_work, report)).restarts == 0
     assert (await check_fault(cluster, change_secrets, report)).restarts == 1
+    await add_scanned_volume(cluster, "spool")
     await check_power_cut(cluster, report)
     owner, _ = await cluster.until_whole()
+    await until_attached(owner, "spool")
+    await owner.run("dd if=/dev/zero of=/dev/pairvol/spool count=1 conv=nocreat,fsync")
     await owner.run("mountpoint /srv/wiki; dd if=/dev/zero of=/dev/pairvol/logs-part1 count=1 conv=nocreat,fsync")
     await owner.run("dd if=/dev/zero of=/dev/pairvol/mail count=1 conv=nocreat,fsync")
 

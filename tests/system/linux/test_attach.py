@@ -10,6 +10,7 @@ import pytest
 import pytest_asyncio
 
 from tests.support.pages import page
+from tests.system.clusters.lvm_cluster import until_attached
 from tests.system.clusters.quorum_cluster import SERVER_PACKAGES, EmptySites, Node, node_files
 from tests.system.clusters.sites import SITES, ClusterSites, address
 from tests.system.linux.guest import StepFailed
@@ -341,3 +342,46 @@ async def test_script_sets_up_moves_and_removes_a_shim(sites: ClusterSites, node
     await node.run(f"{SYSTEMCTL} enable open-iscsi")
     await set_up(sites, node, "--read-only")
     assert await list_portals(node) == PORTALS
+
+
+async def test_agent_attaches_the_new_volumes_of_its_group(sites: ClusterSites, node: Node) -> None:
+    """a volume that joins under the owner, and three that joined before a start while the other site is down"""
+    agent = "OCF_RESKEY_group=shop /usr/lib/ocf/resource.d/pairvol/quorum"
+
+    async def add(name: str, *options: str) -> str:
+        added = await sites.cli(0, "volume", "add", name, "16M", "--group", "shop", *options)
+        return str(PLACEHOLDERS["WWID"].findall(added)[0])
+
+    await add("quorum", "--quorum")
+    await add("data")
+    await set_up(sites, node, "--group", "shop", "--near", "berlin")
+    await node.run(f"{agent} start")
+    await add("joined")
+    await until_attached(node, "joined")
+    await node.run(f"{agent} monitor; {agent} stop")
+
+    # A plain rescan leaves a disk without a map, on which LVM may create a mapping, or else a map without a name.
+    scanned = await add("scanned")
+    await node.run(f"multipath -a {await add('mapped')}; iscsiadm -m session --rescan; udevadm settle")
+    await node.run(f"""
+        for disk in $(realpath /dev/disk/by-path/ip-127.*); do
+            [ $(/lib/udev/scsi_id -gu $disk) != {scanned} ] || dmsetup create stale --table "0 8 linear $disk 0"
+        done
+        dmsetup info stale
+    """)
+    await add("unseen")
+    await sites.kill_array(1)
+    await node.run("dd if=/dev/pairvol/data of=/dev/null count=1 iflag=direct")  # this waits for the tiebreak
+    await node.run(f"{agent} start")
+    names = "joined", "scanned", "mapped", "unseen"
+    for name in names:
+        await node.run(f"dd if=/dev/zero of=/dev/pairvol/{name} count=1 conv=nocreat,fsync")
+
+    await sites.start_array(1)
+    for name in names:
+        await until_attached(node, name)
+
+    # The script finds nothing to change.
+    rules = await node.run("cat /etc/udev/rules.d/70-pairvol-*")
+    await set_up(sites, node)
+    assert await node.run("cat /etc/udev/rules.d/70-pairvol-*") == rules
