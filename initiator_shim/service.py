@@ -6,11 +6,11 @@ import secrets
 import signal
 from collections.abc import AsyncIterator, Collection
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from typing import TYPE_CHECKING
 
 from initiator_shim.arbitration import Decision
 from initiator_shim.config import ShimConfig
 from initiator_shim.control_session import ControlSession
-from initiator_shim.event_bus import ShimEventBus
 from initiator_shim.initiator.session_errors import (
     CommandTimeout,
     LoginRefused,
@@ -32,6 +32,9 @@ from storage_model.process.tcp import log_accept_failures
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.shell import format_command
 from storage_model.standards.iscsi_codes import LoginStatus
+
+if TYPE_CHECKING:
+    from initiator_shim.event_bus import ShimEventBus
 
 _STATUS_TIMEOUT_SECONDS = 10.0
 _PROBE_TIMEOUT_SECONDS = 2.0
@@ -57,7 +60,7 @@ async def serve_shim(
         return ControlSession(config.array, target_name, config.initiator_name, isid, config.chap)
 
     controls: dict[str, ControlSession] = {}
-    bus = ShimEventBus(config.broker, config.name) if config.broker else None
+    bus = _create_event_bus(config)
     served_host = "" if config.token is None else config.token.host
     on_decision = _make_decision_publisher(bus)
     portal = ShimPortal(
@@ -253,7 +256,15 @@ def _explain_failure(config: ShimConfig, error: SessionError) -> UserError:
     return UserError(f"the array of this token: {error}", fix=f"check that it is running; {renewal}")
 
 
-def _make_decision_publisher(bus: ShimEventBus | None) -> DecisionListener | None:
+def _create_event_bus(config: ShimConfig) -> "ShimEventBus | None":
+    if not config.broker:
+        return None
+    from initiator_shim.event_bus import ShimEventBus  # imported lazily, because aiomqtt is slow to import
+
+    return ShimEventBus(config.broker, config.name)
+
+
+def _make_decision_publisher(bus: "ShimEventBus | None") -> DecisionListener | None:
     if bus is None:
         return None
 

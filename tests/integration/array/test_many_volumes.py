@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from target.testing.harness.processes import ROOT
 from tests.support.array_process import ArrayProcess
 
@@ -33,9 +35,11 @@ async def test_array_serves_more_volumes_than_the_soft_open_file_limit(tmp_path:
     assert all((tmp_path / "state" / f"v{number}.img").stat().st_size == 1 << 20 for number in range(VOLUMES))
 
 
-def test_aiomqtt_is_not_imported_without_a_broker() -> None:
-    """The import would account for a sixth of the array's startup time."""
-    program = (
-        "import sys, target.cli.array; sys.exit('aiomqtt' in sys.modules or 'target.array.array' not in sys.modules)"
-    )
+@pytest.mark.parametrize(
+    ("command", "service"),
+    [("target.cli.array", "target.array.array"), ("target.cli.commands.shim", "initiator_shim.service")],
+)
+def test_aiomqtt_is_not_imported_without_a_broker(command: str, service: str) -> None:
+    """The import would account for a sixth of the array's startup time, and an eighth of the shim's."""
+    program = f"import sys, {command}; sys.exit('aiomqtt' in sys.modules or {service!r} not in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=False, timeout=60).returncode == 0
