@@ -124,13 +124,10 @@ class Array:
             if witness is not None:
                 self.remote.set_witness(witness, config.witness)
 
-        access = AccessControl(secrets.access_rules, os.urandom, is_own_or_shim_user)
-        access.open_luns = config.open_luns
-        access.discovery = secrets.discovery_rule
         self.portal: IscsiPortal = IscsiPortal(
             _describe_target(config),
             self.server,
-            access=access,
+            access=_create_access_control(config, secrets),
             trace=config.trace,
             site=config.site,
             hooks=portal_hooks,
@@ -396,6 +393,13 @@ class Array:
         if self.events is not None:
             self.events.publish(build_pair_status(replica))
         self.portal.trace_pair_change(lambda: build_pair_status(replica))
+
+
+def _create_access_control(config: ArrayConfig, secrets: Secrets) -> AccessControl:
+    access = AccessControl(secrets.access_rules, os.urandom, is_own_or_shim_user)
+    access.open_luns = config.open_luns
+    access.discovery = secrets.discovery_rule
+    return access
 
 
 def _describe_target(config: ArrayConfig) -> TargetDescription:
