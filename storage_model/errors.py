@@ -24,7 +24,7 @@ class PairvolError(Exception):
 
 
 class ErrorCode(StrEnum):
-    """The class of an error, for programs. ``target/docs/api.md`` explains the values, which never change."""
+    """The class of an error, for programs. ``target/docs/automation.md`` explains the values, which never change."""
 
     REFUSED = auto()
     INVALID_REQUEST = auto()

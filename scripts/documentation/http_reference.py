@@ -19,8 +19,8 @@ This page lists the arguments and the result of each request to an array. It is 
 {download}`OpenAPI document <openapi.json>`. Each request is a POST with a JSON object as its body, and does the same as
 the [command](/target/docs/commands.md) with these words. `pairvol COMMAND --help` explains the arguments.
 
-[The API page](/target/docs/api.md) explains tokens, progress and error codes. A failed request returns a
-[Failure](#type-Failure), and a streamed response consists of [StreamLine](#type-StreamLine) objects.
+[The API page](/target/docs/automation.md#http-api) explains tokens, progress and error codes. A failed request returns
+a [Failure](#type-Failure), and a streamed response consists of [StreamLine](#type-StreamLine) objects.
 
 Targets for initiator tests have a separate
 [control interface](/target/docs/other-languages.md#http-control-interface), which injects faults.

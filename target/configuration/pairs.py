@@ -51,10 +51,10 @@ class PairConfig(Table, frozen=True, kw_only=True):
     is_active_active: Annotated[bool, ALWAYS_SHOWN, RecordedAs("active_active")] = field(
         name="active_active", default=False
     )
-    """Whether the pair is [active/active](active-active.md). It must be the same for all pairs of a group, and requires
-    fence level `"never"`."""
+    """Whether the pair is [active/active](replication.md#activeactive-volumes). It must be the same for all pairs of a
+    group, and requires fence level `"never"`."""
     uses_read_lease: Annotated[bool, _READS] = field(name="reads", default=False)
-    """The [read mode](active-active.md#read-modes) of a pair with automatic failover: `"confirmed"` or `"lease"`."""
+    """The [read mode](replication.md#read-modes) of a pair with automatic failover: `"confirmed"` or `"lease"`."""
     has_auto_failover: bool = field(name="auto_failover", default=False)
     """Whether an active/passive pair fails over automatically, as an active/active pair always does. It requires fence
     level `"never"`, and takes effect once all pairs of the group have it."""

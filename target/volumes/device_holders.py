@@ -15,7 +15,7 @@ class Holder(NamedTuple):
 
     description: str
     command: str
-    prevention: str = "see global_filter in installation.md"
+    prevention: str = "see global_filter in volumes.md#lvm-and-raid-inside-a-volume"
     """The way to keep it off the device at the next boot."""
 
 

@@ -14,7 +14,7 @@ def _parse_points(listing: Command) -> list[tuple[float, str]]:
 
 
 def test_retention_example_keeps_the_points_that_its_rules_select() -> None:
-    before, _preview, change, after = list_commands("backup", "Change the retention")
+    before, _preview, change, after = list_commands("Change the retention")
     rules = parse_retention(change.text.partition("--keep ")[2].split()[0], "--keep")
     times = [time for time, _ in _parse_points(before)]
     kept = rules.select(times, every_seconds=86400)

@@ -35,10 +35,10 @@ COMMANDS = ("sh", "console", "python")
 NOT_RUN = {
     "README.md": 1,
     "target/docs/automation.md": 1,
+    "target/docs/health.md": 3,
     "target/docs/multipath.md": 2,
-    "target/docs/operations.md": 3,
     "target/docs/quorum-disk.md": 5,
-    "target/docs/volumes.md": 1,
+    "target/docs/volumes.md": 3,
     "tests/campaigns/README.md": 5,
 }
 """The number of excluded blocks on each page. Exclude a block only if it needs root, other software or hours."""
@@ -48,22 +48,18 @@ _SYSTEM_PAGES = (
     "tests/system/clusters/README.md",
     "target/docs/ceph.md",
     "target/docs/backup.md",
-    "target/docs/decommissioning.md",
     "target/docs/importing.md",
-    "target/docs/migrating.md",
-    "target/docs/moving.md",
+    "target/docs/maintenance.md",
     "target/docs/pacemaker.md",
+    "target/docs/pacemaker-operations.md",
     "target/docs/recovery.md",
     "target/docs/restoring.md",
-    "target/docs/losing-both-sites.md",
     "target/docs/installation.md",
-    "target/docs/tutorial-machines.md",
     "target/docs/running-two-sites.md",
     "target/docs/snapshots.md",
-    "target/docs/witness.md",
 )
 """Pages whose commands need root, several machines or a Ceph cluster. The guides have tests of their own."""
-_PAGES_WITH_WITNESS = ("target/docs/active-active.md",)
+_PAGES_WITH_WITNESS = ("target/docs/replication.md",)
 """Pages whose sites ``berlin`` and ``paris`` have a witness."""
 _INSTALL_COMMAND = "pip install ."
 """Not run, because the package is already importable; ``test_wheel.py`` tests the installation."""
@@ -321,11 +317,9 @@ def test_only_listed_blocks_are_excluded() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "heading"), [("backup", "Try a backup and a restore"), ("snapshots", "Try a snapshot and a restore")]
-)
+@pytest.mark.parametrize("heading", ["Try a backup and a restore", "Try a snapshot and a restore"])
 async def test_trial_of_a_guide_restores_the_overwritten_data(
-    name: str, heading: str, tmp_path: Path, require_tool: Callable[[str], str], monkeypatch: pytest.MonkeyPatch
+    heading: str, tmp_path: Path, require_tool: Callable[[str], str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]))
     patterns = {"VAULT_TOKEN": PLACEHOLDERS["VAULT_TOKEN"], "POINT": re.compile(r"[\d-]{10}T[\d:]{8}")}
@@ -341,7 +335,7 @@ async def test_trial_of_a_guide_restores_the_overwritten_data(
             values.update({word: found[0] for word, each in patterns.items() if (found := each.search(output))})
             return True
 
-        for command in list_commands(name, heading):
+        for command in list_commands(heading):
             if "backup list" in command.text:  # the page says to repeat it
                 await wait_until(partial(run, command), within=READY_SECONDS, retry_on=(AssertionError,))
             else:

@@ -21,7 +21,7 @@ from tests.support.managed_sites import ManagedSites
 from tests.system.linux.guide_machines import Command, list_commands
 
 MIB = 1 << 20
-CHECKSUM, INFO, CHECK, *CONVERSION, ADDITION = list_commands("importing", "Import an image")
+CHECKSUM, INFO, CHECK, *CONVERSION, ADDITION = list_commands("Import an image")
 
 
 @dataclass
@@ -86,7 +86,7 @@ async def test_image_reaches_both_sites_and_a_repetition_stops_before_it_overwri
 
 async def test_image_of_a_4kn_disk_keeps_its_block_size(importer: Importer) -> None:
     data = await importer.download(4096)
-    await importer.follow([CHECKSUM, INFO, CHECK, *CONVERSION, *list_commands("importing", "Block size")])
+    await importer.follow([CHECKSUM, INFO, CHECK, *CONVERSION, *list_commands("Block size")])
     await importer.assert_replicas(data, 4096)
 
 

@@ -18,7 +18,7 @@ from target.management.pair_control.display import PairUnit, as_json
 from tests.campaigns.model_check.invariants import CHECKED
 from tests.support.architecture_rules import PACKAGES
 from tests.support.generated_pages import GENERATORS, STATE_DIAGRAM, UPDATE_COMMAND, draw_state_diagram, regenerate
-from tests.support.pages import DIRECTORIES, ROOT, Page, page, pages
+from tests.support.pages import DIRECTORIES, ROOT, Page, find_section, page, pages
 from tests.system.minimal_debian import README_COMMANDS
 
 ARCHITECTURE = page("target/README.md")
@@ -114,7 +114,7 @@ def test_messages_quoted_in_recovery_occur_in_the_source() -> None:
         docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
         strings += [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
     source = "\n".join([*strings, (ROOT / "target/cli/host_setup/functions.sh").read_text()])
-    guides = [page(f"target/docs/{name}.md") for name in ("recovery", "restoring", "losing-both-sites")]
+    guides = [page(f"target/docs/{name}.md") for name in ("recovery", "restoring")]
     lines = [line for guide in guides for block in guide.blocks for line in block.text.splitlines()]
     lines = [line for line in lines if not re.match(r"\w+\$ ", line)]  # a system test runs the commands
     variable_parts = r"…|the peer|: "
@@ -124,7 +124,7 @@ def test_messages_quoted_in_recovery_occur_in_the_source() -> None:
 
 def test_alerts_use_only_documented_metrics_and_existing_states() -> None:
     rules = (ROOT / "target/management/services/web/alerts.yml").read_text()
-    text = (ROOT / "target/docs/metrics.md").read_text()
+    text = find_section("List of metrics").text
     assert set(re.findall(r"pairvol_\w+", rules)) <= set(_CODE.findall(text))
     assert set(re.findall(r'state="(.*?)"', rules)) <= {state.label for state in PairState} <= set(_CODE.findall(text))
 
@@ -162,7 +162,7 @@ def test_cci_page_lists_every_json_key_once() -> None:
         PairRole.SMPL, PairState.SMPL, FenceLevel.DATA, StatusFlag.NONE,
         0, 0, 0, 0, 0, 0, "", "", "", None, "", "", "",
     )  # fmt: skip
-    keys = [key for cell, _ in page("target/docs/cci.md").table("key", "value") for key in _CODE.findall(cell)]
+    keys = [key for cell, _ in page("target/docs/patent.md").table("key", "value") for key in _CODE.findall(cell)]
     assert sorted(keys) == sorted(as_json(PairUnit(0, status)))
 
 

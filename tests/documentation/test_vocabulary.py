@@ -7,7 +7,7 @@ import pytest
 from tests.support.pages import Page, pages
 
 USER_PAGES = [each for each in pages() if each.name == "README.md" or each.name.startswith("target/docs/")]
-_CCI_PAGES = ("cci", "glossary", "patent", "pytest", "quorum-disk")
+_CCI_PAGES = ("glossary", "patent", "pytest", "quorum-disk")
 _CCI_TERMS = re.compile(r"\b(CCI|[PS]-VOLs?|SMPL|PSU[SE]|SSUS|[Ss]tretched|(?<![Uu]nit )[Ss]erial numbers?)\b")
 _IDENTIFIER = re.compile(r"`[\w./-]+`")
 """The name of a configuration key, a label or a file, which a reference page must spell as it is."""

@@ -15,13 +15,15 @@ from textwrap import dedent
 
 from target.testing.harness.processes import ROOT
 
-__all__ = ["ROOT", "Block", "Page", "is_printed", "masked", "page", "pages"]
+__all__ = ["MANUAL", "ROOT", "Block", "Page", "Section", "find_section", "is_printed", "masked", "page", "pages"]
 DIRECTORIES = ("target", "initiator_shim", "storage_model", "scripts", "tests", "findings")
+MANUAL = ROOT / "target/docs"
 
 _FENCE = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
 _DIRECTIVE = re.compile(r"<!-- (not run by the tests|the tests stop): (.+) -->\s*\Z")
 _LINK = re.compile(r"\[[^][]*\]\(([^)\s]+)\)")
 _HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
+_FENCE_OR_HEADING = re.compile(rf"{_FENCE.pattern}|^#+ (?P<heading>[^\n]+)$", _FENCE.flags)
 _CODE = re.compile(r"`([^`\n]*)`")
 
 
@@ -34,6 +36,19 @@ class Block:
     text: str
     not_run: str
     stops: str
+
+
+@dataclass(frozen=True)
+class Section:
+    """The text between a heading and the next heading of any level."""
+
+    heading: str
+    text: str
+
+    @property
+    def blocks(self) -> list[Block]:
+        """The code blocks, whose line numbers count from the heading."""
+        return list(_parse_blocks(self.text))
 
 
 @dataclass(frozen=True)
@@ -57,12 +72,15 @@ class Page:
 
     @property
     def blocks(self) -> Iterator[Block]:
-        for fence in _FENCE.finditer(self.text):
-            before = self.text[: fence.start()]
-            directives = dict(_DIRECTIVE.findall(before))
-            not_run = directives.get("not run by the tests", "")
-            stops = directives.get("the tests stop", "")
-            yield Block(before.count("\n") + 1, fence[1], dedent(fence[2]), not_run, stops)
+        return _parse_blocks(self.text)
+
+    @property
+    def sections(self) -> list[Section]:
+        headings = [match for match in _FENCE_OR_HEADING.finditer(self.text) if match["heading"]]
+        ends = [*(match.start() for match in headings), len(self.text)][1:]
+        return [
+            Section(match["heading"], self.text[match.end() : end]) for match, end in zip(headings, ends, strict=True)
+        ]
 
     @property
     def code_spans(self) -> list[str]:
@@ -92,6 +110,15 @@ class Page:
         return rows
 
 
+def _parse_blocks(text: str) -> Iterator[Block]:
+    for fence in _FENCE.finditer(text):
+        before = text[: fence.start()]
+        directives = dict(_DIRECTIVE.findall(before))
+        not_run = directives.get("not run by the tests", "")
+        stops = directives.get("the tests stop", "")
+        yield Block(before.count("\n") + 1, fence[1], dedent(fence[2]), not_run, stops)
+
+
 def masked(line: str) -> str:
     """Return ``line`` without the parts that vary between runs: numbers, spacing and the demo's winner."""
     line = re.sub(r"\b(berlin|paris)-host\b", "HOST", line)
@@ -113,3 +140,19 @@ def pages() -> list[Page]:
 def page(name: str) -> Page:
     """Return the page at ``name``, a path relative to the repository's root."""
     return Page(ROOT / name)
+
+
+def find_section(heading: str, directory: Path = MANUAL) -> Section:
+    """Return the section with this heading, from any page of the manual. Raises LookupError unless there is one."""
+    found = [
+        (path.name, section)
+        for path in sorted(directory.glob("*.md"))
+        for section in Page(path).sections
+        if section.heading == heading
+    ]
+    if not found:
+        raise LookupError(f"a test reads the section {heading!r}, but no page has it; restore the heading")
+    if len(found) > 1:
+        names = " and ".join(name for name, _ in found)
+        raise LookupError(f"a test reads the section {heading!r}, which is in {names}; rename all but one")
+    return found[0][1]

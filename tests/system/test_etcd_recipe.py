@@ -1,4 +1,4 @@
-"""The etcd recipe in ``witness.md``, with three members and two sites.
+"""The etcd recipe in ``running-two-sites.md``, with three members and two sites.
 
 Loopback addresses replace those of the page, and each member has its own root for ``/etc`` and ``/var``. Instead of
 ``systemctl``, the test starts etcd as Debian's unit does: without arguments, and with ``/etc/default/etcd``.
@@ -23,11 +23,12 @@ from target.replication.witness.store import StoreUnreachable, WitnessEndpoint
 from target.testing.harness.processes import ROOT, ChildProcess, run_to_end
 from target.testing.harness.waiting import wait_until
 from tests.support.managed_sites import ManagedSites
-from tests.support.pages import page
+from tests.support.pages import find_section
 from tests.support.witness_process import EtcdProcess
 from tests.support.witnesses import enable_authentication
 
 DEADLINE = 60.0
+RECIPE = find_section("Use etcd as a redundant witness")
 
 
 async def test_etcd_recipe_gives_a_witness_that_survives_the_loss_of_a_member(
@@ -36,7 +37,7 @@ async def test_etcd_recipe_gives_a_witness_that_survives_the_loss_of_a_member(
     etcd = require_tool("etcd")
     network = f"127.77.{secrets.randbelow(256)}."
     require_tool("openssl")
-    blocks = [block.text.replace("192.0.2.", network) for block in page("target/docs/witness.md").blocks]
+    blocks = [block.text.replace("192.0.2.", network) for block in RECIPE.blocks]
     certificates, member, witness_set = blocks[-3:]
 
     async def run(script: str) -> str:
@@ -85,7 +86,7 @@ async def test_etcd_with_accounts_accepts_the_certificate_of_the_recipe_and_expl
 ) -> None:
     require_tool("etcd")
     require_tool("openssl")
-    recipe = list(page("target/docs/witness.md").blocks)[-3].text.replace("192.0.2.11", "127.0.0.1")
+    recipe = RECIPE.blocks[-3].text.replace("192.0.2.11", "127.0.0.1")
     named = "$new $signed -subj /CN=sites -keyout named.key -out named.crt"
     done = await run_to_end(["sh", "-ec", f"cd {tmp_path}\n{recipe}\n{named}"], DEADLINE)
     assert done.status == 0, done

@@ -117,7 +117,7 @@ class Writer:
 async def check_rolling_upgrade(
     sites: UpgradeSites, expected: Expected, previous_code: Path, order: tuple[str, str]
 ) -> None:
-    """Start the previous release, and follow target/docs/upgrading.md under commits, at the sites in ``order``."""
+    """Start the previous release, and follow target/docs/maintenance.md under commits, at the sites in ``order``."""
     previous_version = read_version(previous_code)
     assert previous_version.startswith(PREVIOUS_RELEASE)
 

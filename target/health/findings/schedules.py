@@ -231,7 +231,8 @@ def _report_promotion(site: str, status: ScheduleStatus) -> Finding:
         condition = f"If the data at {vault} is the one to keep, and the old sites are off, run at {vault}"
         fix = Fix.of(condition, advise("backup remove", name, received=True))
 
-    detail = "the writes at the two places cannot be merged, so choose one (see losing-both-sites.md)"
+    detail = "the writes at the two places cannot be merged, so choose one"
+    detail += " (see restoring.md#the-old-sites-return-after-a-promotion)"
     return Finding(Kind.BACKUP_PROMOTED, name, text, detail, site=site, fixes=(fix,))
 
 

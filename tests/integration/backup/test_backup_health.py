@@ -142,7 +142,7 @@ async def test_promoted_volumes_are_at_risk_until_the_operator_declines_a_backup
 
 
 async def test_promoted_vault_returns_to_two_protected_sites(installation: SitesWithVault, tmp_path: Path) -> None:
-    """The five steps of "Return to two sites after a promotion" in losing-both-sites.md."""
+    """The five steps of "Return to two sites after a promotion" in restoring.md."""
     sites = installation.sites
     oslo = installation.oslo
     bergen = ManagedSite(tmp_path, "bergen")

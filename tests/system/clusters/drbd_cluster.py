@@ -78,7 +78,7 @@ class DrbdCluster(QuorumCluster):
 
     async def set_up_cluster(self) -> None:
         await self.write_files()
-        for command in list_commands("pacemaker", "Set up the cluster"):
+        for command in list_commands("Set up the cluster"):
             await self.run(command)
             if command.text == "crm_resource --wait":  # the rest checks pairvol
                 break

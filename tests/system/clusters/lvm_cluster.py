@@ -1,10 +1,10 @@
-"""The cluster of "Use LVM and XFS" in ``target/docs/pacemaker.md``, and the ordinary work of that page."""
+"""The cluster of "Use LVM and XFS" in ``pacemaker-operations.md``, and the ordinary work of that page."""
 
 import re
 from functools import partial
 
 from tests.support.health_waits import wait_for_output
-from tests.support.pages import page
+from tests.support.pages import find_section
 from tests.system.clusters.quorum_cluster import CLOSED_PATH_SECONDS, Node, QuorumCluster
 from tests.system.linux.guide_machines import Command
 
@@ -23,7 +23,7 @@ class LvmCluster(QuorumCluster):
         return await super().run(command)
 
     def _fill_in(self, text: str) -> str:
-        (block,) = (each for each in page("target/docs/pacemaker.md").blocks if "LVM-activate" in each.text)
+        (block,) = (each for each in find_section("Use LVM and XFS").blocks if "LVM-activate" in each.text)
         return _REPLACED_STATEMENTS.sub(lambda _: f"{block.text.rstrip()}\n", text)
 
 
@@ -33,7 +33,7 @@ async def do_ordinary_work(cluster: QuorumCluster, owner: Node, standby: Node) -
     await standby.run("multipathd reconfigure")
     await standby.until("[ -e /dev/mapper/mpatha ]")
 
-    await cluster.follow("Add a volume", as_node1=owner)
+    await cluster.follow("Add a volume to the cluster", as_node1=owner)
     await standby.run("! dd if=/dev/zero of=/dev/pairvol/logs count=1 oflag=direct")
     await owner.run("echo , | sfdisk --no-reread --no-tell-kernel --wipe always /dev/pairvol/logs")
     await cluster.follow("Add a second service", as_node1=owner)
@@ -43,7 +43,7 @@ async def do_ordinary_work(cluster: QuorumCluster, owner: Node, standby: Node) -
     system_id = (await owner.run("uname -n")).strip()
     as_owner = f'global/system_id_source="lvmlocal" local/system_id="{system_id}"'
     await standby.run(f"vgchange -ay shop --config '{as_owner}'")
-    await cluster.follow("Grow a volume", as_node1=owner)
+    await cluster.follow("Grow a volume of the cluster", as_node1=owner)
     await cluster.follow("Check a standby", as_node1=owner)
 
     # The owner attaches a new volume by itself, and health advises the standby's setup.

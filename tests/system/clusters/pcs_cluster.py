@@ -1,4 +1,4 @@
-"""The cluster of "Use pcs" in ``target/docs/pacemaker.md``, and a power switch for "Use beside STONITH"."""
+"""The cluster of "Use pcs" in ``pacemaker-operations.md``, and a power switch for "Use beside STONITH"."""
 
 import asyncio
 

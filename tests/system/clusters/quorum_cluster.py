@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanag
 from pathlib import Path
 
 from target.testing.harness.waiting import wait_until
-from tests.support.pages import page
+from tests.support.pages import find_section
 from tests.system.clusters.cluster import GUEST_SCRIPTS
 from tests.system.clusters.records import Acknowledged, Disruption, active, measure, parse, parse_starts
 from tests.system.clusters.sites import SITE_NAMES, SITES, ClusterSites
@@ -164,18 +164,18 @@ class QuorumCluster:
         await node.install()
 
     async def set_up_storage(self) -> None:
-        for command in list_commands("pacemaker", "Set up the storage"):
+        for command in list_commands("Set up the storage"):
             await self.run(command)
 
     async def write_files(self) -> None:
-        """Write the files that the page shows to both nodes."""
-        for block in page("target/docs/pacemaker.md").blocks:
+        """Write the files that the manual shows to both nodes."""
+        for block in (*find_section("Set up the cluster").blocks, *find_section("Add a second service").blocks):
             if path := re.match(r"# (/\S+)\n", block.text):
                 await asyncio.gather(*(node.write_file(path[1], self._fill_in(block.text)) for node in self.nodes))
 
     async def set_up_cluster(self) -> None:
         await self.write_files()
-        for command in list_commands("pacemaker", "Set up the cluster"):
+        for command in list_commands("Set up the cluster"):
             await self.run(command)
         await asyncio.gather(*(node.run("sync") for node in self.nodes))
 
@@ -188,7 +188,7 @@ class QuorumCluster:
 
     async def follow(self, heading: str, *, as_node1: Node) -> None:
         """Run a section of the page, in which ``as_node1`` and its site play the parts of node1 and berlin."""
-        for command in list_commands("pacemaker", heading):
+        for command in list_commands(heading):
             await self.run(command if as_node1.site == 0 else _exchange_sites(command))
 
     async def run(self, command: Command) -> str:

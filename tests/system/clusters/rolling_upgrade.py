@@ -1,4 +1,4 @@
-"""A cluster on two machines that runs the previous release, and its upgrade as ``target/docs/pacemaker.md`` says."""
+"""A cluster on two machines that runs the previous release, and its upgrade as ``pacemaker-operations.md`` says."""
 
 import shutil
 

@@ -693,7 +693,7 @@ async def restore_snapshot(cluster: QuorumCluster, owner: Node, standby: Node) -
     await owner.run("crm --wait resource stop server")
     await cluster.sites.cli(owner.site, "snapshot", "create", "shop", "nightly")
     await owner.run("touch /srv/shop/mistake")
-    await cluster.follow("Restore a snapshot", as_node1=owner)
+    await cluster.follow("Restore a snapshot in the cluster", as_node1=owner)
     await owner.run("crm --wait resource start server")
     for node in cluster.nodes:
         await node.run("[ ! -e /srv/shop/mistake ]")

@@ -56,7 +56,7 @@ async def set_up_sites(sites: SitesOnNodes, kind: type[QuorumCluster] = QuorumCl
     cluster = kind(sites, list(sites.nodes))
     await asyncio.gather(*map(cluster.install, sites.nodes))
 
-    init, join = list_commands("pacemaker", "Two machines")
+    init, join = list_commands("Two machines")
     output = await cluster.run(init._replace(text=init.text.replace("WITNESS_TOKEN", sites.witness_token)))
     token = PLACEHOLDERS["JOIN_TOKEN"].findall(output)[0]
     await cluster.run(join._replace(text=join.text.replace("JOIN_TOKEN", token)))

@@ -13,7 +13,7 @@ from target.management.setup.witness_service import WitnessDirectory
 from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.processes import ROOT, ChildProcess
 from target.testing.harness.waiting import wait_until
-from tests.support.pages import is_printed, page
+from tests.support.pages import find_section, is_printed
 from tests.system.clusters.records import Acknowledged, parse, parse_errors
 from tests.system.linux.guest import Guest, Step
 from tests.system.linux.guest_files import GuestFiles
@@ -44,12 +44,11 @@ class Command(NamedTuple):
             assert is_printed(line, output), f"the page shows {line!r}, not\n{output}"
 
 
-def list_commands(name: str, heading: str) -> list[Command]:
-    """Return the commands between ``heading`` and the next heading of a page in ``target/docs``."""
-    section = re.split(rf"^#+ {heading}$", page(f"target/docs/{name}.md").text, flags=re.MULTILINE)[1]
+def list_commands(heading: str) -> list[Command]:
+    """Return the commands between ``heading``, which must be unique in the manual, and the next heading."""
     commands = []
-    for block in re.findall(r"```console\n(.*?)```", section.partition("\n#")[0], re.DOTALL):
-        for line in map(str.strip, block.replace("\\\n", " ").splitlines()):
+    for block in (each for each in find_section(heading).blocks if each.language == "console"):
+        for line in map(str.strip, block.text.replace("\\\n", " ").splitlines()):
             if prompt := re.fullmatch(r"(\w*)\$ (.+)", line):
                 commands.append(Command(prompt[1], prompt[2]))
             elif line not in ("", "…"):

@@ -92,7 +92,7 @@ async def test_host_that_discovers_survives_the_loss_of_either_site(sites: Clust
     await set_up(sites, node)
     await node.run("iscsiadm -m node --logoutall=all; iscsiadm -m node -o delete")
 
-    discovery, login = list_commands("multipath", "Attach by discovery")
+    discovery, login = list_commands("Attach by discovery")
     discover_at = [discovery.text.replace("192.0.2.1", address(site)) for site in SITES]
     discovery.check(0, (await node.run(discover_at[0])).replace("10.99.0.", "192.0.2."))
     await node.run(login.text)

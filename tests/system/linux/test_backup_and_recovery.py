@@ -143,14 +143,14 @@ async def test_fsynced_files_survive_backup_restore_and_site_replacement(
     async with AsyncExitStack() as cleanup:
         admin = await start_machines(linux_files, directory, cleanup)
 
-        await admin.follow(list_commands("running-two-sites", "Set up two sites"))
+        await admin.follow(list_commands("Set up two sites"))
         await admin.run("node1", _CREATE_FILE_SYSTEM)
         await admin.until_paths("node1", 2)
         files = await admin.write_files("node1", "first")
         assert await admin.read_files("node1") == files
 
         # The second backup finds the state that the first one has left on the host.
-        backup = list_commands("snapshots", "Back up files on a Linux host")
+        backup = list_commands("Back up files on a Linux host")
         for night, commands in enumerate((backup, backup[2:])):
             files |= await admin.write_files("node1", f"night{night}")
             await admin.until_health("berlin", "HEALTHY")
@@ -162,12 +162,12 @@ async def test_fsynced_files_survive_backup_restore_and_site_replacement(
         # The failed upgrade overwrites, deletes and adds files, which changes the block map of the thin pool.
         files |= await admin.write_files("node1", "before-upgrade")
         await admin.until_health("berlin", "HEALTHY")
-        await admin.follow(list_commands("snapshots", "Create, list and delete")[:1])
+        await admin.follow(list_commands("Create, list and delete")[:1])
         await admin.write_files("node1", "first")
         await admin.run("node1", "rm /srv/night0-*; sync; fstrim /srv")
         await admin.write_files("node1", "upgrade")
         await admin.until_health("berlin", "HEALTHY")
-        await admin.follow(list_commands("restoring", "Restore a snapshot"))
+        await admin.follow(list_commands("Restore a snapshot"))
         await admin.until_paths("node1", 2)
         assert await admin.read_files("node1") == files
 
@@ -180,13 +180,13 @@ async def test_fsynced_files_survive_backup_restore_and_site_replacement(
         await admin.hosts["node1"].guest.kill()
 
         await admin.until_health("paris", "AT RISK")
-        await admin.follow(list_commands("recovery", "Give a volume to a recovery host"))
+        await admin.follow(list_commands("Give a volume to a recovery host"))
         await admin.until_paths("recovery", 1)
         assert await admin.read_files("recovery") == files
         files |= await admin.write_files("recovery", "recovered")
 
-        await admin.follow([swap_sites(each) for each in list_commands("recovery", "Replace a lost site")])
-        await admin.follow(list_commands("recovery", "Add the second path to a recovery host"))
+        await admin.follow([swap_sites(each) for each in list_commands("Replace a lost site")])
+        await admin.follow(list_commands("Add the second path to a recovery host"))
         await admin.until_paths("recovery", 2)
         files |= await admin.write_files("recovery", "replaced")
         assert await admin.read_files("recovery") == files

@@ -36,8 +36,8 @@ class GuideReader(GuideMachines):
         self.values |= url.groupdict() if (url := _URL.search(output)) else {}
         return output
 
-    async def follow(self, name: str, heading: str) -> None:
-        for command in list_commands(name, heading):
+    async def follow(self, heading: str) -> None:
+        for command in list_commands(heading):
             await self.run(command)
 
     async def until_health(self, site: str, phrase: str) -> None:
@@ -64,15 +64,15 @@ async def sites(tmp_path: Path, require_root: None, require_tool: Callable[[str]
 
 
 async def test_image_backup_is_restored_at_both_sites(sites: GuideReader) -> None:
-    await sites.follow("running-two-sites", "Set up two sites")
+    await sites.follow("Set up two sites")
     await sites.run_io("berlin", 0, "write -P 1 1M 1M")
-    for command in list_commands("snapshots", "Create, list and delete"):
+    for command in list_commands("Create, list and delete"):
         if "snapshot list" in command.text:
             await sites.run_io("berlin", 0, "write -P 1 1M 1M")  # the upgrade
         await sites.run(command)
-    await sites.follow("snapshots", "Back up with qemu-img")
+    await sites.follow("Back up with qemu-img")
     await sites.run_io("berlin", 0, "write -P 2 1M 1M")
-    await sites.follow("restoring", "Restore a disk image")
+    await sites.follow("Restore a disk image")
     listed = await sites.run(Command("paris", "pairvol volume list"))
     (lun,) = re.findall(r"^db-restored +(\d+)", listed, re.MULTILINE)
     await sites.arrays["berlin"].array.stop()
@@ -80,21 +80,21 @@ async def test_image_backup_is_restored_at_both_sites(sites: GuideReader) -> Non
 
 
 async def test_vault_undoes_a_mistake_and_outlives_both_sites(sites: GuideReader) -> None:
-    await sites.follow("running-two-sites", "Set up two sites")
+    await sites.follow("Set up two sites")
     await sites.run_io("berlin", 0, "write -P 8 0 1M")
-    await sites.follow("backup", "Schedule snapshots")
-    await sites.follow("backup", "Back up to a vault")
+    await sites.follow("Schedule snapshots")
+    await sites.follow("Back up to a vault")
     await sites.run(Command("berlin", "pairvol backup add shop --every 366d"))  # so that no point has the mistake
     await sites.run(Command("berlin", "pairvol backup run shop"))
     await sites.run_io("berlin", 0, "write -P 9 0 1M")
     await sites.run(Command("berlin", "pairvol backup verify shop"))
     sites.values["POINT"] = "latest"
-    await sites.follow("restoring", "Restore a recovery point")
+    await sites.follow("Restore a recovery point")
     await sites.run_io("paris", 0, "read -P 8 0 1M")
     for site in ("berlin", "paris"):
         await sites.arrays[site].destroy()
-    await sites.follow("losing-both-sites", "Restore to a new installation")
-    await sites.follow("losing-both-sites", "Promote a recovery point")
+    await sites.follow("Restore to a new installation")
+    await sites.follow("Promote a recovery point")
     await sites.run(Command("berlin", f"pairvol host add {_NODE1} --volume db"))
     for site in ("oslo", "berlin"):
         await sites.run_io(site, 0, "read -P 8 0 1M")
@@ -104,27 +104,27 @@ async def test_vault_undoes_a_mistake_and_outlives_both_sites(sites: GuideReader
 
 
 async def test_backup_is_monitored_rehearsed_thinned_out_and_ended(sites: GuideReader) -> None:
-    await sites.follow("running-two-sites", "Set up two sites")
+    await sites.follow("Set up two sites")
     await sites.run_io("berlin", 0, "write -P 8 0 1M")
-    await sites.follow("backup", "Back up to a vault")
+    await sites.follow("Back up to a vault")
     await sites.until_health("oslo", "the newest recovery point is")
-    await sites.follow("backup", "Monitor the backups")
+    await sites.follow("Monitor the backups")
     await sites.run(Command("berlin", "pairvol backup add shop --every 1d"))  # so that the next write stays unsent
     await sites.run(Command("berlin", "pairvol backup run shop"))
     await sites.run_io("berlin", 0, "write -P 9 0 1M")
     for heading in ("Create a recovery point manually", "Holds", "Verify recovery points", "Rehearse a promotion"):
-        await sites.follow("backup", heading)
-    for command in list_commands("backup", "Change the retention"):
+        await sites.follow(heading)
+    for command in list_commands("Change the retention"):
         await sites.run(command._replace(shown=()))  # that takes ten days; test_backup_guide.py checks the lists
     for heading in ("Share a vault", "End a backup", "Delete recovery points"):
-        await sites.follow("backup", heading)
+        await sites.follow(heading)
     await sites.run(Command("berlin", "pairvol volume add journal 10G --local"))
-    await sites.follow("snapshots", "Groups")
+    await sites.follow("Groups")
 
 
 async def test_restored_machine_is_resynced_and_then_decommissioned(sites: GuideReader) -> None:
     paris = sites.arrays["paris"]
-    await sites.follow("running-two-sites", "Set up two sites")
+    await sites.follow("Set up two sites")
     await paris.array.stop()
     await sites.run(Command("paris", f"cp -a {paris.state} backup"))
     await paris.array.start()
@@ -134,18 +134,18 @@ async def test_restored_machine_is_resynced_and_then_decommissioned(sites: Guide
     (sites.directory / "backup").rename(paris.state)
     await paris.array.start()
     await sites.until_health("berlin", "rolled back")
-    await sites.follow("recovery", "A machine was rolled back")
+    await sites.follow("A machine was rolled back")
     await sites.until_health("berlin", "HEALTHY")
     await sites.run_io("paris", 0, "read -P 3 0 1M")
 
     await sites.run(Command("berlin", "pairvol volume add logs 20G --active-active --group shop"))
     await sites.run(Command("berlin", f"pairvol host set {_NODE1} --volume logs"))
-    for command in list_commands("decommissioning", "Remove a volume"):
+    for command in list_commands("Remove a volume"):
         if command.machine == "berlin":
             await sites.run(command)
-    await sites.follow("decommissioning", "Remove a host")
+    await sites.follow("Remove a host")
     await sites.run(Command("paris", "pairvol pair swap shop"))
-    await sites.follow("decommissioning", "Remove a site")
+    await sites.follow("Remove a site")
     await paris.array.stop()
     await sites.until_health("berlin", "HEALTHY")
     await sites.run_io("berlin", 0, "read -P 3 0 1M")
@@ -154,7 +154,7 @@ async def test_restored_machine_is_resynced_and_then_decommissioned(sites: Guide
 async def test_takeover_split_brain_and_failback(sites: GuideReader) -> None:
     berlin = sites.arrays["berlin"].array
     paris = sites.arrays["paris"].array
-    await sites.follow("running-two-sites", "Set up two sites")
+    await sites.follow("Set up two sites")
     await sites.run(Command("berlin", "pairvol volume set db --active-passive --force"))
     await sites.until_health("berlin", "HEALTHY")
     await sites.run_io("berlin", 0, "write -P 4 0 1M")
@@ -164,12 +164,12 @@ async def test_takeover_split_brain_and_failback(sites: GuideReader) -> None:
     await berlin.kill()
     await paris.start()
     await sites.until_health("paris", "NO SERVICE")
-    await sites.follow("recovery", "One site is lost")
+    await sites.follow("One site is lost")
     await sites.run_io("paris", 0, "write -P 6 0 1M")
     await berlin.start()
     await sites.until_health("berlin", "SPLIT BRAIN")
-    await sites.follow("recovery", "Split brain")
-    await sites.follow("recovery", "Fail back")
+    await sites.follow("Split brain")
+    await sites.follow("Fail back")
     await sites.run_io("berlin", 0, "read -P 6 0 1M")
     await sites.run_io("berlin", 0, "write -P 7 0 1M")
 
@@ -185,11 +185,11 @@ async def test_site_moves_to_a_new_machine_address_and_disk(
     require_tool("rsync")
     new = sites.arrays["new"] = sites.arrays["oslo"]
     await change_address(new, "192.0.2.22")
-    for command in list_commands("running-two-sites", "Set up two sites"):
+    for command in list_commands("Set up two sites"):
         await sites.run(Command(command.machine, command.text.replace("100G", "8M")))  # rsync reads the holes too
     wwid = sites.values["WWID"]
 
-    _create_user, *commands = list_commands("moving", "Move to a new machine")  # these arrays run as root
+    _create_user, *commands = list_commands("Move to a new machine")  # these arrays run as root
     for command in commands:
         if "disable" in command.text:
             await sites.run(Command("paris", "pairvol snapshot create shop late"))
@@ -197,10 +197,10 @@ async def test_site_moves_to_a_new_machine_address_and_disk(
         text = command.text.replace("disable --now", "stop").replace("enable --now", "start")
         await sites.run(command._replace(text=text.replace("new:/var/lib/pairvol", str(new.state))))
     await sites.until_health("new", "cannot listen on its link address 192.0.2.2:3262; not an address of this machine")
-    await sites.follow("moving", "Set a new address")
+    await sites.follow("Set a new address")
     await sites.until_health("new", "HEALTHY")
 
-    for command in list_commands("moving", "Move to a new disk"):
+    for command in list_commands("Move to a new disk"):
         await sites.run(command._replace(text=command.text.replace("mount --bind", "mv -T")))  # leaves no mount behind
     await sites.until_health("berlin", "HEALTHY")
     for machine in ("berlin", "new"):
@@ -210,14 +210,14 @@ async def test_site_moves_to_a_new_machine_address_and_disk(
 
 
 async def test_replica_and_local_volume_move_to_a_new_disk(sites: GuideReader) -> None:
-    for command in list_commands("running-two-sites", "Set up two sites"):
+    for command in list_commands("Set up two sites"):
         await sites.run(Command(command.machine, command.text.replace("100G", "8M")))
     await sites.run(Command("berlin", "pairvol volume add scratch 1M --local"))
     await sites.run(Command("berlin", "pairvol snapshot create scratch early"))
     await sites.run_io("berlin", 0, "write -P 5 0 1M")
 
-    await sites.follow("moving", "Move a replica")
-    await sites.follow("moving", "Move a store by hand")
+    await sites.follow("Move a replica")
+    await sites.follow("Move a store by hand")
     await sites.until_health("berlin", "HEALTHY")
     await sites.run_io("paris", 0, "read -P 5 0 1M")
     assert re.search(r"early .*\bvalid", await sites.run(Command("berlin", "pairvol snapshot list")))
@@ -226,19 +226,19 @@ async def test_replica_and_local_volume_move_to_a_new_disk(sites: GuideReader) -
 async def test_backups_continue_at_the_new_address_of_a_vault(sites: GuideReader) -> None:
     await sites.run(Command("berlin", "pairvol init --systemd berlin --address 192.0.2.1"))
     await sites.run(Command("berlin", "pairvol volume add db 1M --local --group shop"))
-    await sites.follow("backup", "Back up to a vault")
+    await sites.follow("Back up to a vault")
 
     await change_address(sites.arrays["oslo"], "192.0.2.77")
     await sites.until_health("oslo", "pairvol site set oslo --link-address ADDRESS")
     await sites.run(Command("oslo", "systemctl restart pairvol"))
-    await sites.follow("moving", "Move a vault")
+    await sites.follow("Move a vault")
     await sites.run(Command("berlin", "pairvol backup run shop"))
     for site in ("oslo", "berlin"):
         await sites.until_health(site, "HEALTHY")
 
 
 async def test_witness_moves_to_a_new_address(sites: GuideReader) -> None:
-    await sites.follow("running-two-sites", "Set up two sites")
+    await sites.follow("Set up two sites")
     await sites.witness.end()
     await sites.run(Command("oslo", "cp -a witness-192.0.2.9 moved"))
 

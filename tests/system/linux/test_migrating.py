@@ -1,4 +1,4 @@
-"""The procedure of migrating.md, from a real tgt and a real LIO, as a Linux host with udev and multipath sees it."""
+"""The procedure of importing.md, from a real tgt and a real LIO, as a Linux host with udev and multipath sees it."""
 
 import re
 from collections.abc import AsyncIterator, Callable
@@ -10,7 +10,7 @@ from tempfile import mkdtemp
 import pytest
 
 from target.testing.harness.waiting import wait_until
-from tests.support.pages import page
+from tests.support.pages import find_section
 from tests.system.linux.guest_files import GuestFiles
 from tests.system.linux.guide_machines import (
     PLACEHOLDERS,
@@ -59,7 +59,7 @@ async def run(machine: ArrayMachine | HostMachine, command: str) -> str:
 
 async def follow(machine: ArrayMachine, heading: str) -> str:
     """Run the commands of a section of the page, and return the output of the last."""
-    for command in list_commands("migrating", heading):
+    for command in list_commands(heading):
         command.check(0, output := await run(machine, command.text))
     return output
 
@@ -119,7 +119,7 @@ async def test_disk_keeps_its_data_and_all_names_at_both_sites(
 async def test_multipath_shows_each_form_of_wwid_and_reinstates_its_path(machines: Machines) -> None:
     berlin = machines.berlin
     host = machines.host
-    wwids = re.findall(r"^\| `.` \|.*`(.+)` \|$", page("target/docs/migrating.md").text, re.MULTILINE)
+    wwids = re.findall(r"^\| `.` \|.*`(.+)` \|$", find_section("Keep only the WWID").text, re.MULTILINE)
     assert len(wwids) == 6
 
     await run(berlin, "pairvol init --systemd berlin --address 192.0.2.3")

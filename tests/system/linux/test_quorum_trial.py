@@ -32,7 +32,7 @@ async def test_linux_hosts_race_and_challenge(
     linux_files: GuestFiles, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     directory: Path = tmp_path_factory.mktemp("trial")
-    start, *commands = list_commands("quorum-disk", "Try a race with Linux hosts")
+    start, *commands = list_commands("Try a race with Linux hosts")
     async with AsyncExitStack() as cleanup:
         machines = GuideMachines(directory, cleanup)
         await machines.start_network({"lab": "192.0.2.1"})

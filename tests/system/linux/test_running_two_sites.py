@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from target.testing.harness.waiting import wait_until
-from tests.support.pages import page
+from tests.support.pages import find_section
 from tests.system.clusters.records import missing
 from tests.system.linux.failing_disk import failing_disk
 from tests.system.linux.guest_files import GuestFiles
@@ -33,21 +33,25 @@ MAX_PAUSE_SECONDS = 20.0
 
 
 def list_procedures() -> dict[str, list[Command]]:
-    """Return the commands of each procedure by title: all of "Running two sites", and five from other pages."""
-    guide = page("target/docs/running-two-sites.md").text.splitlines()
-    procedures = {line[3:]: list_commands("running-two-sites", line[3:]) for line in guide if line.startswith("## ")}
-    last_title, last_commands = procedures.popitem()  # stays last, because it restarts berlin
-    procedures |= {
-        title: list_commands("recovery", title) for title in ("Replace a failed disk", "Replace a lost site")
-    }
-    procedures[last_title] = last_commands
-    upgrade = re.findall(r"^\d\. Run `(.+?)`", page("target/docs/upgrading.md").text, re.MULTILINE)
+    """Return the commands of each procedure by title, in the order in which they run."""
+    titles = (
+        "Set up two sites",
+        "Add a volume",
+        "Grow a volume",
+        "Replace the link certificates",
+        "Change an address",
+        "Replace a failed disk",
+        "Replace a lost site",
+        "Change other settings",  # after the others, because it restarts berlin
+    )
+    procedures = {title: list_commands(title) for title in titles}
+    upgrade = re.findall(r"^\d\. Run `(.+?)`", find_section("Upgrade one site at a time").text, re.MULTILINE)
     assert "systemctl restart pairvol" in upgrade
     (witness_set,) = (
-        block.text.strip() for block in page("target/docs/witness.md").blocks if "set TOKEN" in block.text
+        block.text.strip() for block in find_section("Replace the witness").blocks if "set TOKEN" in block.text
     )
     return procedures | {
-        "Remove a volume": list_commands("decommissioning", "Remove a volume"),
+        "Remove a volume": list_commands("Remove a volume"),
         "Replace the witness": [Command("berlin", witness_set.replace("TOKEN", "WITNESS_TOKEN"))],
         "Upgrade": [Command(site, text) for site in ("paris", "berlin") for text in upgrade],
     }

@@ -17,11 +17,12 @@ import pytest
 
 from target.testing.harness.waiting import wait_until
 from tests.support.loop_device import AttachLoop
-from tests.support.pages import masked, page
+from tests.support.pages import find_section, masked
 from tests.system.systemd.machine import SOURCE, USER, Machine, fresh_machine
 
-TUTORIAL = page("target/docs/tutorial-machines.md")
+TUTORIAL = find_section("Try two sites on real machines")
 ADDRESSES = dict(re.findall(r"^\| `(\w+)` \| ([\d.]+) \|", TUTORIAL.text, re.MULTILINE))
+INSTALLATION = "Install on each machine"
 MAX_SETUP_COMMANDS = 9
 RECOVERY_SECONDS = 90
 RECORD_BYTES = 4096
@@ -53,10 +54,10 @@ class Reader:
     output: str = ""
 
     async def follow(self, heading: str) -> None:
-        section = TUTORIAL.text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+        section = find_section(heading).text
         steps = re.findall(r"^ *(\w+)\$ (.+)\n((?:(?! *(?:\w+\$ |```)).*\n)*)", section, re.MULTILINE)
         assert steps, heading
-        if heading == "Install":
+        if heading == INSTALLATION:
             await asyncio.gather(*(asyncio.to_thread(self._type, *step) for step in steps))
         else:
             for step in steps:
@@ -156,7 +157,7 @@ async def wait_until_healthy(machine: Machine) -> None:
 async def test_tutorial_survives_a_failover_and_a_reboot(reader: Reader, attach_loop: AttachLoop) -> None:
     berlin = reader.machines["berlin"]
     paris = reader.machines["paris"]
-    for heading in ("Install", "Serve one disk", "Set up two sites", "Add a volume and a host"):
+    for heading in (INSTALLATION, "Serve a first disk", "Start the witness and the sites", "Connect the first host"):
         await reader.follow(heading)
     assert len(reader.typed) <= MAX_SETUP_COMMANDS
     host = Host(reader.host_network_pid, reader.output)
@@ -167,10 +168,10 @@ async def test_tutorial_survives_a_failover_and_a_reboot(reader: Reader, attach_
         configure_network(reader.host_network_pid, "link set berlin down")  # no FIN or RST reports the loss
         await berlin.kill()
         await host.wait_for_records(5)
-        await reader.follow("Lose a site")
+        await reader.follow("Switch a site off")
         configure_network(reader.host_network_pid, "link set berlin up")
         await berlin.boot()
-        await reader.follow("Get the site back")
+        await reader.follow("Switch the site on again")
         await host.wait_for_records(20)
         await reboot_all(reader)
         await wait_until_healthy(paris)

@@ -7,7 +7,7 @@ from target.api.plan import Consent, Loss, LossKind, Plan
 from tests.support.pages import ROOT, pages
 
 DEFINITIONS = ("target/cli/arguments.py", "target/command_line/confirmation.py", "target/cli/commands/path.py")
-CCI_FILES = ("target/cli/commands/cci/", "target/docs/cci.md")
+CCI_FILES = ("target/cli/commands/cci/", "target/docs/patent.md")
 """The CCI commands have an option of that name with meanings of its own."""
 CCI_HINT_COUNTS = {"target/management/pair_control/hints.py": 5, "target/management/pair_control/takeover.py": 1}
 

@@ -1,4 +1,4 @@
-# A host with default settings that also plays the old server of migrating.md: $OLD_TARGET, which is tgt or lio, serves
+# A host with default settings that also plays the old server of importing.md: $OLD_TARGET, which is tgt or lio, serves
 # /share/db.img at berlin's address. The command stop_old_target ends that.
 . "$PAIRVOL_GUEST/default_host.sh"
 export name=iqn.2020-01.org.example:disks

@@ -1,4 +1,4 @@
-"""The failover table in ``active-active.md``: which array serves hosts after each sequence of faults."""
+"""The failover table in ``replication.md``: which array serves hosts after each sequence of faults."""
 
 import asyncio
 from contextlib import suppress
@@ -14,7 +14,7 @@ from tests.support.two_sites.hosts import execute, read
 from tests.support.two_sites.pairs import ActiveActive
 
 _RETRY_SECONDS = 1.0
-ROWS = page("target/docs/active-active.md").table("events, in order", "array that serves hosts")
+ROWS = page("target/docs/replication.md").table("events, in order", "array that serves hosts")
 
 
 class _Scenario:

@@ -186,7 +186,7 @@ def test_unsafe_or_incomplete_http_options_are_rejected() -> None:
 
 
 async def configure_prometheus(sites: ManagedSites, directory: Path) -> Path:
-    """Follow the steps of operations.md, with free ports and short intervals. Return the configuration file."""
+    """Follow the steps of health.md, with free ports and short intervals. Return the configuration file."""
     text = (ROOT / "scripts/examples/prometheus.yml").read_text().replace("interval: 15s", "interval: 500ms")
     for site, shown_address in ((sites.berlin, "192.0.2.1:8080"), (sites.paris, "192.0.2.2:8080")):
         port = free_port()
