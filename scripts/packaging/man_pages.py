@@ -8,6 +8,7 @@ from functools import partial
 from argparse_manpage.manpage import Manpage
 
 from target.cli.arguments import argument_parser, build_overview
+from target.cli.manual import INSTALLED_MANUAL, find_manual
 from target.cli.table import WORDS, load_commands, summarize_word
 from target.command_line.command import Command
 
@@ -23,7 +24,8 @@ def render_pages(version: str) -> Iterator[tuple[str, str]]:
         yield _render_page(parser, summarize_word(word), version, ["pairvol"])
 
     overview = build_overview()
-    overview.epilog = _keep_tables(str(overview.epilog))
+    # The prefix is unknown while the wheel is built.
+    overview.epilog = _keep_tables(str(overview.epilog).replace(str(find_manual()), f"PREFIX/{INSTALLED_MANUAL}"))
     yield _render_page(overview, str(overview.description), version, [f"pairvol-{word}" for word in WORDS])
 
 

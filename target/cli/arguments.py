@@ -11,12 +11,13 @@ from storage_model.errors import UserError
 from storage_model.process.locations import SYSTEM_STATE_DIR
 from target.api.protocol import JsonObject
 from target.cli.help_format import HelpFormatter
+from target.cli.manual import find_manual
 from target.cli.table import CCI_NAMES, NOUNS, TASKS, WORDS, load_commands, summarize_word
 from target.command_line.command import Command, UsageError
 from target.command_line.parser import OneLineParser
 from target.management.pair_control.exit_codes import USER_ERROR
 
-_EPILOG = """\
+_EPILOG = f"""\
 examples:
   pairvol serve --volume 1G                serve a volume from memory
   pairvol run -- make test                 run a test against a temporary array
@@ -32,6 +33,9 @@ exit status (health, run and cci have their own; see their --help):
   2    invalid arguments, or a refused command
   3    the array is unreachable
   130  Ctrl-C
+
+manual (start with index.md; messages name its pages, such as recovery.md):
+  {find_manual()}
 """
 _INFORMATION_FLAGS = ("-h", "--help", "--version")
 _FLAGS_WITHOUT_VALUE = (*_INFORMATION_FLAGS, "--json", "--force", "--dry-run", "--script")

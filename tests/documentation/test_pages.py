@@ -2,6 +2,7 @@
 
 import ast
 import re
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -14,11 +15,12 @@ from storage_model.standards.scsi_sense_codes import AscAscq
 from target.api.command import CommandSpec
 from target.api.health_report import Kind
 from target.backup.model import protocol as vault_protocol
+from target.cli.arguments import build_overview
 from target.management.pair_control.display import PairUnit, as_json
 from tests.campaigns.model_check.invariants import CHECKED
 from tests.support.architecture_rules import PACKAGES
 from tests.support.generated_pages import GENERATORS, STATE_DIAGRAM, UPDATE_COMMAND, draw_state_diagram, regenerate
-from tests.support.pages import DIRECTORIES, ROOT, Page, find_section, page, pages
+from tests.support.pages import DIRECTORIES, MANUAL, ROOT, Page, find_section, page, pages
 from tests.system.minimal_debian import README_COMMANDS
 
 ARCHITECTURE = page("target/README.md")
@@ -35,6 +37,18 @@ def _linked_pages(paths: set[Path]) -> set[Path]:
     return {path for path in linked if path.suffix == ".md"}
 
 
+@cache
+def _read_product_strings() -> str:
+    """Return the text that the product can print: its string constants without docstrings, and the setup script."""
+    modules = (ast.parse(path.read_text()) for package in PACKAGES for path in (ROOT / package).rglob("*.py"))
+    strings: list[str] = []
+    for module in modules:
+        nodes = list(ast.walk(module))
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        strings += [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
+    return "\n".join([*strings, (ROOT / "target/cli/host_setup/functions.sh").read_text()])
+
+
 @every_page
 def test_links_resolve(each: Page) -> None:
     for link in each.links:
@@ -44,6 +58,18 @@ def test_links_resolve(each: Page) -> None:
         target = (each.path.parent / path).resolve() if path else each.path
         assert target.exists(), f"{each.name}: {link}"
         assert not anchor or anchor in Page(target).anchors, f"{each.name}: {link}"
+
+
+def test_pages_and_sections_that_the_product_names_exist() -> None:
+    references = set(re.findall(r"([\w-]+\.md)\b(?:#([\w-]+))?", _read_product_strings()))
+    assert ("recovery.md", "split-brain") in references
+    for name, anchor in sorted(references):
+        assert (MANUAL / name).exists(), f"a message names {name}"
+        assert not anchor or anchor in Page(MANUAL / name).anchors, f"a message names {name}#{anchor}"
+
+
+def test_help_names_the_directory_of_the_manual() -> None:
+    assert f"  {MANUAL}" in build_overview().format_help().splitlines()
 
 
 @every_page
@@ -107,13 +133,7 @@ def test_source_map_lists_every_package_with_existing_files() -> None:
 
 
 def test_messages_quoted_in_recovery_occur_in_the_source() -> None:
-    modules = (ast.parse(path.read_text()) for package in PACKAGES for path in (ROOT / package).rglob("*.py"))
-    strings: list[str] = []
-    for module in modules:
-        nodes = list(ast.walk(module))
-        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
-        strings += [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
-    source = "\n".join([*strings, (ROOT / "target/cli/host_setup/functions.sh").read_text()])
+    source = _read_product_strings()
     guides = [page(f"target/docs/{name}.md") for name in ("recovery", "restoring")]
     lines = [line for guide in guides for block in guide.blocks for line in block.text.splitlines()]
     lines = [line for line in lines if not re.match(r"\w+\$ ", line)]  # a system test runs the commands

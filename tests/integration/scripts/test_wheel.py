@@ -111,6 +111,7 @@ def test_mypy_knows_the_public_types(prefix: Path, tmp_path: Path) -> None:
     ("command", "expected"),
     [
         ("pairvol", "pairvol-volume(1)"),
+        ("pairvol", "PREFIX/share/doc/pairvol/target/docs"),
         ("pairvol-serve", "write-protected  serve the volume read-only"),
         ("pairvol-shim", "--deadline SECONDS"),
         ("pairvol-volume", "pairvol volume grow db 200G"),
@@ -129,6 +130,12 @@ def test_bash_completes_a_word(typed: str, expected: str, prefix: Path) -> None:
     script = f". {prefix}/share/bash-completion/completions/pairvol; COMP_WORDS=(pairvol {typed})"
     script += f"; COMP_CWORD={len(typed.split())}; _shtab_pairvol; echo ${{COMPREPLY[@]}}"
     assert output("bash", "-c", script).split() == [expected]
+
+
+def test_help_names_the_directory_of_the_installed_manual(prefix: Path) -> None:
+    manual = Path(output(f"{prefix}/bin/pairvol", "--help").splitlines()[-1].strip())
+    assert manual.resolve() == (prefix / "share/doc/pairvol/target/docs/index.md").resolve().parent
+    assert (manual / "recovery.md").is_file()
 
 
 def test_installed_documents_have_no_broken_links(prefix: Path) -> None:
