@@ -233,7 +233,7 @@ async def write_cache(below):
     before = await _read_used(volume)
     for method in write, write_now, submit_writes, write_zeros:
         await method(volume, 0, b"u" * 2 * PAGE)
-        await volume.discard(None)
+        await volume.discard(None, lun=0)
         assert await _read_used(volume) == before, method.__name__
 
 

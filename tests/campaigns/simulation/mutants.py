@@ -304,7 +304,7 @@ def _ended_at_once(original: Method) -> Method:
 
 
 def _table_in_memory(original: Method) -> Method:
-    async def save(self: Any, record: Any) -> None:
+    async def save(self: Any, record: Any, requester: Any = None) -> None:
         self.record = record
         self._update_unit()
 

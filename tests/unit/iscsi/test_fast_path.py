@@ -27,7 +27,6 @@ from target.iscsi.connection import Connection
 from target.iscsi.portal import IscsiPortal
 from target.iscsi.transport import PortalConnection
 from target.scsi.device_server import DeviceServer
-from target.scsi.unit.io_statistics import IoStatistics
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.testing.harness.waiting import wait_until
 from target.volumes import file_system
@@ -227,13 +226,13 @@ def test_stalled_writes_are_counted_once(server_class: type[DeviceServer], disk:
     async def test() -> None:
         async with session(tmp_path / "v", server_class) as host:
             unit = host.units[0]
-            unit.io_stats = statistics = IoStatistics(asyncio.get_running_loop().time)
             disk.freeze(unit)
             host.send(host.writes(0, bytes(PAGE)), host.writes(8, bytes(PAGE)), host.reads(0, lun=1))
             await host.receive_many(1)
             disk.thaw()
             await host.receive_many(2)
-            assert (statistics.writes.commands, statistics.writes.total_bytes) == (2, 2 * PAGE)
+            writes = unit.io_stats.sum_hosts().writes
+            assert (writes.count, writes.total_bytes) == (2, 2 * PAGE)
 
     run_on_array_loop(test)
 

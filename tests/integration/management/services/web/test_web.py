@@ -88,7 +88,10 @@ async def test_status_includes_that_of_the_other_web_ui(tmp_path: Path) -> None:
 
     # The arrays have no link, so only the other web UI can have supplied its events.
     assert any(each["text"].startswith("web UI: listening") for each in report["events"])
-    assert [each["text"].partition(":")[0] for each in report["event_summary"]] == ["array starting"] * 2
+    lines = [(site, each["text"]) for each in report["event_summary"] for site in each["site"].split(", ")]
+    assert sorted((site, text.partition(":")[0]) for site, text in lines) == sorted(
+        (f"array {each['array']['serial']}", "array starting") for each in (report, other_report)
+    )
 
 
 @pytest.mark.slow
