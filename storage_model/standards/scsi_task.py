@@ -1,24 +1,10 @@
 """SCSI status codes, task attributes and task management functions, as numbered by SAM-5 and iSCSI."""
 
 from enum import IntEnum
-from sys import _getframe
 
 from storage_model.errors import UserError
 from storage_model.standards.named_code import NamedCode
 from storage_model.standards.scsi_sense_codes import parse_sense_code
-
-_NUMERIC_USERS = ("target", "initiator_shim", "storage_model", "construct")
-"""The packages for which a result is a plain number. A guard for tests must never end a host's session."""
-
-
-class _Result(NamedCode):
-    """A code whose success is 0. A test's truth test raises UserError, because ``assert`` would pass for a failure."""
-
-    def __bool__(self) -> bool:
-        if _getframe(1).f_globals.get("__name__", "").partition(".")[0] in _NUMERIC_USERS:
-            return int(self) != 0
-        success = type(self)(0).name
-        raise UserError(f"a {type(self).__name__} is neither true nor false", fix=f"compare it with {success!r}")
 
 
 class TaskAttribute(IntEnum):
@@ -31,7 +17,7 @@ class TaskAttribute(IntEnum):
     ACA = 4
 
 
-class ScsiStatus(_Result):
+class ScsiStatus(NamedCode):
     """The status of a completed command (SAM-5 5.3.1)."""
 
     GOOD = 0x00
@@ -64,8 +50,11 @@ class TaskFunction(IntEnum):
     TASK_REASSIGN = 8
 
 
-class TaskFunctionResponse(_Result):
-    """The Response field of a Task Management Function Response (RFC 7143 §11.6.1)."""
+class TaskFunctionResponse(NamedCode):
+    """The Response field of a Task Management Function Response (RFC 7143 §11.6.1).
+
+    Its truth test raises UserError, because ``assert disk.task_management(…)`` would pass only for a failure.
+    """
 
     COMPLETE = 0
     TASK_DOES_NOT_EXIST = 1
@@ -75,3 +64,6 @@ class TaskFunctionResponse(_Result):
     NOT_SUPPORTED = 5
     AUTHORIZATION_FAILED = 6
     REJECTED = 255
+
+    def __bool__(self) -> bool:
+        raise UserError("a TaskFunctionResponse is neither true nor false", fix="compare it with 'COMPLETE'")

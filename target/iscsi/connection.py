@@ -555,8 +555,9 @@ class Connection:
             self._tasks.drop_aborted()
 
         if self.phase in (Phase.FULL_FEATURE, Phase.LOGGING_OUT):  # a pending Logout Response follows this one
+            code = int(response)  # construct tests the truth of a number
             self._outgoing.send(
-                TaskManagementResponsePdu(response, itt, self._outgoing.take_stat_sn(), *self._cmd_sn_window)
+                TaskManagementResponsePdu(code, itt, self._outgoing.take_stat_sn(), *self._cmd_sn_window)
             )
         if self._has_session_ended:
             self.complete_logout()

@@ -41,7 +41,6 @@ PURE_NAMES = frozenset(
         ("mmap", "PAGESIZE"),  # a constant
         ("pathlib", "PurePath"),
         ("pathlib", "PurePosixPath"),
-        ("sys", "_getframe"),  # the call stack is deterministic
         ("uuid", "UUID"),
     }
 )

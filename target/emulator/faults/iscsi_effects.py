@@ -159,7 +159,7 @@ class RequestFaults:
                 connection.reject_text(raw, RejectReason(fault.status or RejectReason.LONG_OPERATION_REJECT))
             case Effect.FAIL:
                 # The parser permits no other kind of request than task management here.
-                response = TaskFunctionResponse(fault.status or TaskFunctionResponse.REJECTED)
+                response = TaskFunctionResponse.REJECTED if fault.status is None else TaskFunctionResponse(fault.status)
                 connection.complete_task_management(raw.itt, response)
             case Effect.REDIRECT:
                 connection.redirect_login(fault.argument)

@@ -48,7 +48,7 @@ _EFFECT_USAGE = {
 _KEYS = "on lba blocks page host port lun times after every duration probability seed sense status".split()
 _ERROR_CODES: dict[RequestKind, list[IntEnum]] = {
     RequestKind.COMMAND: [each for each in ScsiStatus if each],
-    RequestKind.TASK_MANAGEMENT: [each for each in TaskFunctionResponse if each],
+    RequestKind.TASK_MANAGEMENT: [each for each in TaskFunctionResponse if each is not TaskFunctionResponse.COMPLETE],
     RequestKind.LOGIN: [each for each in LoginStatus if each >= LoginStatus.INITIATOR_ERROR],
     RequestKind.TEXT: [
         RejectReason.PROTOCOL_ERROR,

@@ -144,6 +144,10 @@ def test_reply_is_true_only_if_it_is_good() -> None:
     assert len({GOOD, FAILED, Reply(ScsiStatus.GOOD, None, b"", 0)}) == 2
 
 
+def test_status_has_the_truth_of_its_number_as_in_release_0_6() -> None:
+    assert (bool(GOOD.status), bool(FAILED.status)) == (False, True)
+
+
 @pytest.mark.parametrize(
     ("code", "name", "other"),
     [
@@ -164,7 +168,6 @@ def test_code_equals_its_name_and_its_number(code: int, name: str, other: str) -
 @pytest.mark.parametrize(
     "line",
     [
-        lambda: bool(FAILED.status),
         lambda: bool(TaskFunctionResponse.REJECTED),
         lambda: GOOD.status != "OK",
         lambda: FAILED.status != "NOT READY",
