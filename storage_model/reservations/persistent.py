@@ -7,7 +7,6 @@ attentions.
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
-from enum import IntEnum
 from types import MappingProxyType
 from typing import Any, TypeAlias
 
@@ -16,6 +15,7 @@ from msgspec.structs import force_setattr
 from storage_model.errors import CheckCondition
 from storage_model.formats import RecordMap, Stored, Uint32, required
 from storage_model.nexus import ITNexus
+from storage_model.standards.named_code import NamedCode
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 
 MAXIMUM_REGISTRATIONS = 1024
@@ -31,7 +31,7 @@ _FIRST_TRANSPORT_ID_BYTE = 28
 _MOVE_TRANSPORT_ID_BYTE = 24
 
 
-class ReservationType(IntEnum):
+class ReservationType(NamedCode):
     """The TYPE field of a persistent reservation (SPC-4 table 206)."""
 
     WRITE_EXCLUSIVE = 0x1

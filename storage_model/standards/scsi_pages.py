@@ -11,6 +11,7 @@ from hashlib import sha256
 import construct as c
 
 from storage_model.standards.iscsi_codes import lun_from_bytes, lun_to_bytes
+from storage_model.standards.named_code import NamedCode
 
 # INQUIRY
 
@@ -91,7 +92,7 @@ def vpd_page(page_code: int, body: bytes) -> bytes:
     return bytes((PERIPHERAL_DISK, page_code)) + len(body).to_bytes(2, "big") + body
 
 
-class DesignatorType(IntEnum):
+class DesignatorType(NamedCode):
     """The DESIGNATOR TYPE field (SPC-4 table 589)."""
 
     VENDOR_SPECIFIC = 0
@@ -104,7 +105,7 @@ class DesignatorType(IntEnum):
     SCSI_NAME_STRING = 8
 
 
-class Association(IntEnum):
+class Association(NamedCode):
     """The ASSOCIATION field: the kind of entity that a designator identifies (SPC-4 table 588)."""
 
     LOGICAL_UNIT = 0

@@ -8,6 +8,8 @@ import pytest
 from initiator_shim.device import CheckCondition, ReservationConflict, ScsiStatusError
 from initiator_shim.reply import Reply
 from storage_model.errors import UserError
+from storage_model.reservations.persistent import ReservationType
+from storage_model.standards.scsi_pages import Association, DesignatorType
 from storage_model.standards.scsi_sense import AscAscq, Sense, SenseData, SenseKey, encode_sense
 from storage_model.standards.scsi_target_port_groups import AccessState
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunctionResponse
@@ -158,6 +160,9 @@ def test_status_has_the_truth_of_its_number_as_in_release_0_6() -> None:
         (TaskFunctionResponse.COMPLETE, "COMPLETE", "REJECTED"),
         (Sense(STANDBY).key, "NOT READY", "MEDIUM ERROR"),
         (AccessState.ACTIVE_NON_OPTIMIZED, "active/non-optimized", "standby"),
+        (ReservationType.WRITE_EXCLUSIVE, "write exclusive", "EXCLUSIVE_ACCESS"),
+        (DesignatorType.EUI_64, "EUI-64", "NAA"),
+        (Association.TARGET_PORT, "target port", "logical unit"),
     ],
 )
 def test_code_equals_its_name_and_its_number(code: int, name: str, other: str) -> None:
