@@ -56,6 +56,10 @@ def test_faults(iscsi_array_factory):
     assert disk.send("VERIFY(10)", lba=1 << 30, dpo=True).sense == "write error"
 
 
+def test_set_of_names(iscsi_array):
+    assert iscsi_array.device().send("TEST UNIT READY").status in {"GOOD", "BUSY"}
+
+
 def test_other_initiator(iscsi_array):
     iscsi_array.fail(on="write", lba=3)
     device = f"pairvol.testing.Device({iscsi_array.url!r}, 'iqn.2026-11.org:vm')"
@@ -248,6 +252,10 @@ def test_command_is_shown_with_its_port_its_fault_and_each_attempt(failures: dic
 
 def test_failed_comparison_names_the_sense_code(failures: dict[str, str]) -> None:
     assert f"assert '{OUT_OF_RANGE}' == 'write error'" in failures["test_faults"]
+
+
+def test_failed_search_in_a_set_of_names_is_explained(failures: dict[str, str]) -> None:
+    assert "use a list of names" in failures["test_set_of_names"]
 
 
 def test_initiator_in_another_process_is_shown_after_the_array_has_closed(failures: dict[str, str]) -> None:

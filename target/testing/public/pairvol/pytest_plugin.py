@@ -10,7 +10,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Generator, Iterator
-from contextlib import ExitStack, closing, contextmanager, nullcontext
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
@@ -117,10 +117,15 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
 
 
 def pytest_assertrepr_compare(config: pytest.Config, op: str, left: object, right: object) -> list[str] | None:
-    """Show a sense code by name and number. pytest would show a diff of its number with the expected name."""
+    """Show a sense code by name and number, in place of a diff. Explain why a set of names lacks a code."""
     if config not in _RECORDINGS:
         return None
     sense_type = import_module("storage_model.standards.scsi_sense").SenseFields
+    is_code = isinstance(left, sense_type | import_module("storage_model.standards.named_code").NamedCode)
+    if is_code and op == "in" and isinstance(right, set | frozenset | dict):
+        with suppress(import_module("storage_model.errors").UserError):  # for an unknown name
+            if left in list(right):
+                return [f"{left!r} in {right!r}", "pairvol: a set finds a code only by its number; use a list of names"]
     return [f"{left!r} {op} {right!r}"] if isinstance(left, sense_type) or isinstance(right, sense_type) else None
 
 
