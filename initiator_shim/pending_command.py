@@ -1,6 +1,5 @@
 """The future of a command that a test has started with ``Device.submit()``, and the abort of that command. [IO]"""
 
-import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
@@ -35,7 +34,6 @@ class PendingCommand(Future[Reply]):
         self._lun = lun
         self._timeout = timeout
         self._pending_aborts = 0
-        self._loop_thread_id = 0
         thread.submit(self._run(execute))
 
     def __bool__(self) -> bool:
@@ -51,12 +49,13 @@ class PendingCommand(Future[Reply]):
     def cancel(self) -> bool:
         """Abort the command, and wait for the response. After True, the command has no further effect.
 
-        Returns False if the command has completed first, or if the abort has failed.
+        Returns False if the command has completed first, or if the abort has failed. The callback of another command
+        cannot wait, so there it also returns False.
         """
         if self.done():
             return self.cancelled()
 
-        if threading.get_ident() == self._loop_thread_id:  # another future's callback, which must not block the loop
+        if self._thread.is_current:  # another future's callback, which must not block the loop
             self._thread.submit(self._abort())
         else:
             with suppress(SessionError):
@@ -64,7 +63,6 @@ class PendingCommand(Future[Reply]):
         return self.cancelled()
 
     async def _run(self, execute: Callable[[JournaledSession], Awaitable[ScsiOutcome]]) -> None:
-        self._loop_thread_id = threading.get_ident()
         try:
             self.set_result(Reply.from_outcome(await execute(self._session)))
         except Exception as error:

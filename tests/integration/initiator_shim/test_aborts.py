@@ -105,6 +105,23 @@ def test_callback_can_cancel_another_command(iscsi_array: IscsiArray) -> None:
     assert concurrent.futures.wait([write], 20).done and write.cancelled()
 
 
+def test_callback_can_cancel_the_command_that_it_has_submitted(iscsi_array: IscsiArray) -> None:
+    disk = Device(iscsi_array.url)  # the fixture could not close a device whose thread is blocked
+    started: concurrent.futures.Future[PendingCommand] = concurrent.futures.Future()
+
+    def submit_and_cancel(_: object) -> None:
+        write = disk.submit("WRITE(10)", write=BLOCK)
+        write.cancel()
+        started.set_result(write)
+
+    with iscsi_array.hold(on="read") as held:
+        disk.submit("READ(10)", lba=8).add_done_callback(submit_and_cancel)
+        held.wait()
+    assert concurrent.futures.wait([started.result(20)], 20).done
+    disk.close()
+    assert "ABORT TASK" in [each.name for each in iscsi_array.requests]
+
+
 @pytest.mark.parametrize(
     "function", ["ABORT_TASK_SET", "CLEAR_TASK_SET", "LOGICAL_UNIT_RESET", "TARGET_WARM_RESET", "TARGET_COLD_RESET"]
 )
