@@ -26,7 +26,13 @@ from initiator_shim.disk_commands import DiskCommands
 from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.logical_units import read_relative_target_port
-from initiator_shim.initiator.session_errors import CommandRejected, MalformedReply, SessionError, SessionLost
+from initiator_shim.initiator.session_errors import (
+    CommandRejected,
+    CommandTimeout,
+    MalformedReply,
+    SessionError,
+    SessionLost,
+)
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import DEFAULT_INITIATOR_NAME, IscsiSession
 from initiator_shim.named_commands import BlockSize, ScsiRequest, build_command
@@ -221,7 +227,7 @@ class Device(DiskCommands):
             elif self._clear_unit_attention:
                 loop.run(execute_with_ua_retry(self._journaled, self._lun, _TEST_UNIT_READY, b"", 0, self._timeout))
                 if self._given_block_size is None:
-                    with suppress(CheckCondition, ScsiStatusError, SessionError):
+                    with suppress(CheckCondition, ScsiStatusError, CommandRejected, CommandTimeout, MalformedReply):
                         self._reported_block_size = loop.run(self._read_block_size(self._journaled))
         except BaseException:
             self.kill()

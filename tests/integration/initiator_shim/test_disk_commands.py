@@ -31,6 +31,7 @@ from pairvol.testing import (
     ReservationConflict,
     ReservationType,
     ScsiStatus,
+    SessionLost,
     UserError,
     VpdPage,
 )
@@ -79,6 +80,14 @@ def test_disk_that_refuses_read_capacity_gets_the_command_of_send(iscsi_array: I
         assert iscsi_array.commands[-1].name == "READ(10)"
         with pytest.raises(CheckCondition):
             assert disk.block_size
+
+
+def test_session_that_is_lost_at_read_capacity_fails_the_login(iscsi_array: IscsiArray) -> None:
+    iscsi_array.fault("disconnect", on="READ CAPACITY(10)")
+    with pytest.raises(SessionLost):
+        Device(iscsi_array.url)
+    with Device(iscsi_array.url, block_size=512) as disk:
+        assert disk.send("READ(10)")
 
 
 def test_device_of_a_fixture_has_the_block_size_of_a_later_volume(iscsi_array: IscsiArray) -> None:
