@@ -52,6 +52,17 @@ class RawPdu:
         return self.bhs if self.bhs[4:8] == lengths else self.bhs[:4] + lengths + self.bhs[8:]
 
 
+class FramingError(RemoteProtocolError):
+    """A header ``bhs`` after which the stream is unusable.
+
+    ``lost`` has the PDUs that are not returned: those that were received together with that header, and then its own.
+    """
+
+    def __init__(self, message: str, bhs: bytes) -> None:
+        super().__init__(message, RejectReason.PROTOCOL_ERROR)
+        self.lost = [RawPdu(bhs)]
+
+
 class EncodablePdu(Protocol):
     """A PDU that can be encoded: a ``RawPdu`` or one of the classes in ``iscsi_pdu``."""
 
@@ -110,8 +121,7 @@ class PduStream:
     def receive_data(self, data: Buffer) -> list[RawPdu]:
         """Consume received bytes and return the PDUs that they complete.
 
-        Raises ``RemoteProtocolError`` with a :class:`RejectReason` if the stream is unusable: after a header digest
-        error, or a data segment longer than the declared maximum.
+        Raises FramingError for a header digest error, or a data segment longer than the declared maximum.
         """
         pdus: list[RawPdu] = []
         if not isinstance(data, bytes):
@@ -141,7 +151,11 @@ class PduStream:
                 pdus.append(RawPdu(data[position : position + BHS_LENGTH], b"", _NO_DATA))
                 position += BHS_LENGTH
                 continue
-            used = self._parse_pdu(data, position, end, pdus)
+            try:
+                used = self._parse_pdu(data, position, end, pdus)
+            except FramingError as error:
+                error.lost[:0] = pdus
+                raise
             if not used:  # the PDU is incomplete, and _parse_pdu has kept its start
                 return pdus
             position += used
@@ -195,9 +209,8 @@ class PduStream:
         """Return the lengths of the data and of its padding plus digest. Both are 0 without data (§11.2.3)."""
         length = bhs[5] << 16 | bhs[6] << 8 | bhs[7]
         if length > self.max_data_segment_length:
-            raise RemoteProtocolError(
-                f"data segment of {length} bytes, but MaxRecvDataSegmentLength is {self.max_data_segment_length}",
-                RejectReason.PROTOCOL_ERROR,
+            raise FramingError(
+                f"data segment of {length} bytes, but MaxRecvDataSegmentLength is {self.max_data_segment_length}", bhs
             )
         if not length:
             return 0, 0
@@ -238,7 +251,7 @@ class PduStream:
         """Verify the header digest and return the AHS. ``rest`` holds the AHS and the digest."""
         ahs = rest[: 4 * bhs[4]]
         if self.header_digest and crc32c(bhs, ahs) != rest[len(ahs) :]:
-            raise RemoteProtocolError("header digest does not match", RejectReason.PROTOCOL_ERROR)
+            raise FramingError("header digest does not match", bhs)
         return ahs
 
     def _has_digest_error(self, segment: memoryview, tail: bytes | bytearray) -> bool:

@@ -32,7 +32,7 @@ from storage_model.standards.iscsi_pdu import (
     TextRequestPdu,
     TextResponsePdu,
 )
-from storage_model.standards.iscsi_stream import PduStream, RawPdu
+from storage_model.standards.iscsi_stream import FramingError, PduStream, RawPdu
 from storage_model.standards.scsi_cdb import RESERVE_OPCODES
 from storage_model.standards.scsi_task import TaskFunctionResponse
 from storage_model.volume import Buffer
@@ -254,6 +254,9 @@ class Connection:
         try:
             for raw in parse(received):
                 self._receive_pdu(raw)
+        except FramingError as error:
+            self.end(str(error))
+            self._trace_lost_commands(error)
         except RemoteProtocolError as error:
             self.end(str(error))
         return self.next_events()
@@ -621,6 +624,14 @@ class Connection:
     def _trace_discard(self, raw: RawPdu, reason: str) -> None:
         if self._tracer is not None:
             self._tracer.on_ended(raw.bhs, None, cause=f"ignored, because {reason}")
+
+    def _trace_lost_commands(self, error: FramingError) -> None:
+        """Record the commands that are lost with the framing. A wrong length in one breaks only the next header."""
+        for raw in error.lost:
+            if self._tracer is not None and raw.opcode == _SCSI_COMMAND:
+                self._tracer.on_arrived(raw)
+                header = "its header" if raw is error.lost[-1] else "a later header"
+                self._trace_discard(raw, f"{header} has ended the connection: {error}")
 
     def _receive_login(self, raw: RawPdu, refusal: RemoteProtocolError | None) -> None:
         event = self._login_phase.receive(raw, refusal)

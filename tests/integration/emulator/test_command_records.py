@@ -7,7 +7,16 @@ from typing import Any
 
 import pytest
 
-from pairvol.testing import ActiveActivePairFactory, ArrayFactory, DataOutPdu, Device, IscsiArray, Pdu, ScsiCommandPdu
+from pairvol.testing import (
+    ActiveActivePairFactory,
+    ArrayFactory,
+    DataOutPdu,
+    Device,
+    IscsiArray,
+    Pdu,
+    ScsiCommandPdu,
+    SessionLost,
+)
 from storage_model.standards.iscsi_stream import encode_pdu
 
 DATA = bytes(4096)
@@ -60,6 +69,24 @@ def test_mistake_of_the_initiator_is_the_cause(iscsi_array_factory: ArrayFactory
     write(array.device(digests=True, rewrite=rewrite))
     (recorded,) = list_results(array)
     assert result in recorded
+
+
+@pytest.mark.parametrize(
+    ("digests", "spoil", "cause"),
+    [
+        (True, lambda sent: sent[:48] + b"crc!" + sent[52:], "its header has ended the connection: header digest"),
+        (False, lambda sent: sent[:5] + b"\xff" + sent[6:], "its header has ended the connection: data segment of"),
+        (False, lambda sent: sent + b"\xff" * 2048, "a later header has ended the connection: data segment of"),
+    ],
+)
+def test_command_that_is_lost_with_the_framing_is_recorded(
+    iscsi_array: IscsiArray, digests: bool, spoil: Callable[[bytes], bytes], cause: str
+) -> None:
+    rewrite = on(ScsiCommandPdu, lambda pdu: spoil(b"".join(encode_pdu(pdu, digests, digests))))
+    with pytest.raises(SessionLost):
+        iscsi_array.device(digests=digests, rewrite=rewrite).write(8, DATA)
+    (recorded,) = list_results(iscsi_array)
+    assert recorded.startswith(f"ended without status; ignored, because {cause}")
 
 
 def test_repeated_command_has_a_record_of_its_own(iscsi_array: IscsiArray) -> None:
