@@ -2,20 +2,39 @@
 
 import os
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from enum import Enum, auto
 from pathlib import Path
+from typing import BinaryIO, NamedTuple
 
 from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent
-from target.emulator.crash_states.model import LUN_SPAN, CrashModel, Cut
+from target.emulator.crash_states.model import LUN_SPAN, CrashModel, Cut, Piece
 from target.emulator.crash_states.recorder import Record
 from target.volume import Volume, VolumeFilter
-from target.volumes.file_system import is_on_memory_fs, is_open_for_writing
+from target.volumes.file_system import FileExtents, is_on_memory_fs, is_open_for_writing
+
+_COMPARED_BYTES = 64 << 10
+"""Longer buffers miss the CPU's cache, and get new pages for each read."""
+
+
+class _Condition(Enum):
+    """The result of a checker's use of an image."""
+
+    UNTOUCHED = auto()
+    CHANGED = auto()
+    UNUSABLE = auto()
+    """The file is missing, was replaced or linked, or is still open for writing."""
+
+
+class _Stamp(NamedTuple):
+    identity: tuple[int, ...]
+    version: tuple[int, ...]
 
 
 class ImageFile:
     """A sparse file with the volume at ``lun``, which goes from one cut to the next by writing their difference.
 
-    Linux does not tell where another program has changed a file, so the file is rebuilt after any change.
+    Linux does not tell where another program has changed a file, so all its data is compared after any change.
     The constructor raises OSError.
     """
 
@@ -26,7 +45,7 @@ class ImageFile:
         self._segments = model.find_segments(lun * LUN_SPAN, (lun + 1) * LUN_SPAN)
         self._path = Path(tempfile.mkdtemp(dir=record.directory), "unused")
         self._cut: Cut | None = None
-        self._stamp: tuple[int, ...] = ()
+        self._stamp = _Stamp((), ())
 
     def show(self, cut: Cut, name: str) -> Path:
         """Give the file the data of ``cut`` and a new name, and return its path. Raises OSError.
@@ -36,36 +55,71 @@ class ImageFile:
         if cut is self._cut and self._path.exists():
             return self._path
 
-        shown = self._cut if self._is_untouched() else None
-        self._cut = None  # an error leaves the file half changed
-        if shown is None:
+        shown, self._cut = self._cut, None  # an error leaves the file half changed
+        condition = _Condition.UNUSABLE if shown is None else self._examine()
+        if condition is _Condition.UNUSABLE:
             self._path.unlink(missing_ok=True)
             self._path.touch()
         path = self._path = self._path.replace(self._path.with_name(name))
 
-        segments = self._segments if shown is None else self._model.list_differences(shown, cut, self._segments)
         with open(path, "r+b") as file:
-            for start, end, position in self._model.list_pieces(cut, segments):
-                if position is not None or shown is not None:
-                    file.seek(start % LUN_SPAN)
-                    file.write(self._record.read_data(position, end - start))
-            file.truncate(dict(self._model.get_stage(cut.point).sizes)[self._lun])
+            size_bytes = dict(self._model.get_stage(cut.point).sizes)[self._lun]
+            if shown is not None and condition is _Condition.UNTOUCHED:
+                differences = self._model.list_differences(shown, cut, self._segments)
+                self._write(file, self._model.list_pieces(cut, differences))
+            elif condition is _Condition.UNUSABLE:
+                self._write(file, self._list_data(cut))
+            else:
+                self._repair(file, cut, size_bytes)
+            file.truncate(size_bytes)
 
         os.utime(path, ns=(0, 0))  # a write within the same tick of the clock could keep the present time
         self._stamp = _stamp(path.stat())
         self._cut = cut
         return path
 
-    def _is_untouched(self) -> bool:
-        if not self._path.is_file() or _stamp(self._path.stat()) != self._stamp:
-            return False
+    def _examine(self) -> _Condition:
+        if not self._path.is_file() or (stamp := _stamp(self._path.lstat())).identity != self._stamp.identity:
+            return _Condition.UNUSABLE
         with open(self._path, "rb") as file:
-            # A program that still has the file open may write later. On tmpfs, a write through mmap can keep the times.
-            return not (is_open_for_writing(file.fileno()) or is_on_memory_fs(file.fileno()))
+            if is_open_for_writing(file.fileno()):  # that program may write later
+                return _Condition.UNUSABLE
+            # On tmpfs, a write through mmap can keep the times.
+            is_untouched = stamp == self._stamp and not is_on_memory_fs(file.fileno())
+        return _Condition.UNTOUCHED if is_untouched else _Condition.CHANGED
+
+    def _list_data(self, cut: Cut) -> Iterator[Piece]:
+        return (piece for piece in self._model.list_pieces(cut, self._segments) if piece.position is not None)
+
+    def _write(self, file: BinaryIO, pieces: Iterable[Piece]) -> None:
+        for start, end, position in pieces:
+            file.seek(start % LUN_SPAN)
+            file.write(self._record.read_data(position, end - start))
+
+    def _repair(self, file: BinaryIO, cut: Cut, size_bytes: int) -> None:
+        """Write only the data that differs from ``cut``, so that a checker's fsync need not store all of it again."""
+
+        pieces = list(self._list_data(cut))
+
+        # The checker may also have written between those pieces.
+        edges = [0, *(edge % LUN_SPAN for piece in pieces for edge in (piece.start, piece.end)), size_bytes]
+        extents = FileExtents(file.fileno(), block_length=1)
+        for gap in zip(edges[::2], edges[1::2], strict=True):
+            pieces += (Piece(max(start, gap[0]), end, None) for start, end in extents.find_allocated([gap]))
+
+        for start, end, position in pieces:
+            for address in range(start, end, _COMPARED_BYTES):
+                source = None if position is None else position + address - start
+                data = self._record.read_data(source, min(_COMPARED_BYTES, end - address))
+                if os.pread(file.fileno(), len(data), address % LUN_SPAN) != data:
+                    file.seek(address % LUN_SPAN)
+                    file.write(data)
 
 
-def _stamp(status: os.stat_result) -> tuple[int, ...]:
-    return status.st_ino, status.st_nlink, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+def _stamp(status: os.stat_result) -> _Stamp:
+    return _Stamp(
+        (status.st_ino, status.st_nlink, status.st_mode), (status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+    )
 
 
 class CutVolume(VolumeFilter):

@@ -4,6 +4,7 @@ import errno
 import gc
 import mmap
 import random
+import re
 from pathlib import Path
 
 import pytest
@@ -304,7 +305,16 @@ def replace_file(path):
 
 
 @pytest.mark.parametrize("directory", ["/var/tmp", "/dev/shm"])
-@pytest.mark.parametrize("change", [change_by_mapping, replace_file, Path.unlink, lambda path: path.write_bytes(b"")])
+@pytest.mark.parametrize(
+    "change",
+    [
+        change_by_mapping,
+        replace_file,
+        Path.unlink,
+        lambda path: path.write_bytes(b""),
+        lambda path: path.write_bytes(b"x" * (2 << 20)),
+    ],
+)
 def test_changed_image_does_not_spoil_the_next(iscsi_array_factory, monkeypatch, directory, change):
     monkeypatch.setenv("TMPDIR", directory)
     monkeypatch.setattr("tempfile.tempdir", directory)
@@ -314,6 +324,32 @@ def test_changed_image_does_not_spoil_the_next(iscsi_array_factory, monkeypatch,
     for state in log.crash_states():
         assert state.image.read_bytes() == state.read(0, 2048)
         change(state.image)
+
+
+def test_changed_image_is_not_written_again_as_a_whole(iscsi_array, disk):
+    def count_written_bytes():
+        return int(re.findall(r"wchar: (\d+)", Path("/proc/thread-self/io").read_text())[0])
+
+    iscsi_array.volume().write(0, b"o" * (4 << 20))
+    with iscsi_array.record_writes() as log:
+        write(disk, 3001, "a")
+    first, second = log.crash_states()
+    with open(first.image, "r+b") as image:
+        image.write(b"repaired")
+
+    before = count_written_bytes()
+    path = second.image
+    assert count_written_bytes() - before < 1 << 20
+    assert path.read_bytes()[: 4 << 20] == second.read(0, 8192)
+
+
+def test_hard_link_keeps_an_image(iscsi_array, disk):
+    with iscsi_array.record_writes() as log:
+        write(disk, 0, "a")
+    first, second = log.crash_states()
+    link = first.image.with_name("kept")
+    link.hardlink_to(first.image)
+    assert spell(second.image.read_bytes()[:512] + link.read_bytes()[:512]) == "a."
 
 
 def test_image_keeps_a_repair_but_is_safe_from_a_late_writer(iscsi_array, disk):
