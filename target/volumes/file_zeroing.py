@@ -62,8 +62,9 @@ class FileZeroing:
 
     def _punch_hole(self, offset_bytes: int, length_bytes: int) -> None:
         """Unmap a range, or else overwrite its data with zeros."""
-        # Without WRITE ZEROES, a device refuses to punch a hole. To zero a range, the kernel would write every zero,
-        # and a copy of empty regions would fill a thin pool.
+        # Without WRITE ZEROES, a device refuses to punch a hole, but Linux 6.18 and 7.2 first discard the range's
+        # cached data, including unflushed writes. To zero a range, the kernel would write every zero, and a copy of
+        # empty regions would fill a thin pool.
         if self._can_unmap and (not self._file.is_device or has_write_zeroes(self._file.disk_id)):
             try:
                 self._fallocate(self._unmap_mode, offset_bytes, length_bytes)
