@@ -48,7 +48,6 @@ _VERB_LABELS = {
     PairVerb.SWAP_RESYNC: "swap resync",
     PairVerb.RELEASE: "owner's RELEASE",
 }
-_MAX_OPTIONS = 5
 _TYPE_NOTES = {int: " (integer)", list: " (list)", object: " (string or list)"}
 _HOST_VISIBLE_TIMEOUTS = {
     "PEER_TIMEOUT_SECONDS": "Silence after which an array closes the link",
@@ -124,13 +123,11 @@ def _synopsis(command: Command) -> str:
     ]
     options = [_format_argument(each) for each in actions if each.option_strings and not each.required]
     others = [_format_argument(each) for each in actions if not each.option_strings or each.required]
-    if len(options) > _MAX_OPTIONS and not command.name.startswith("cci "):
-        options = ["[OPTION...]"]
     return " ".join([command.name, *others, *options])
 
 
-def _commands(*, is_cci: bool) -> str:
-    commands = (each for each in load_commands() if each.name.startswith("cci ") is is_cci)
+def _cci_commands() -> str:
+    commands = (each for each in load_commands() if each.name.startswith("cci "))
     rows = (
         (f"`{_synopsis(each)}`".replace("|", r"\|"), f"{each.help[0].upper()}{each.help[1:]}.") for each in commands
     )
@@ -227,8 +224,7 @@ def _benchmark_results(part: str) -> str:
 GENERATORS: dict[str, Callable[[], str]] = {
     "state-diagram": _state_diagram,
     "pair-sense-codes": _pair_sense_codes,
-    "commands": partial(_commands, is_cci=False),
-    "cci-commands": partial(_commands, is_cci=True),
+    "cci-commands": _cci_commands,
     "metrics": _metrics,
     "initiator-rules": _initiator_rules,
     "timeouts": _timeouts,
