@@ -413,7 +413,9 @@ def _add_accept_arguments(parser: argparse.ArgumentParser) -> None:
         help="an offline volume, one whose file was touched or changed, or a local one that has lost writes",
     )
     parser.add_argument(
-        "--same-data", action="store_true", help="the store has the right data: keep the WWID and the snapshots"
+        "--same-data",
+        action="store_true",
+        help="the store has the right data: keep the WWID, and also the snapshots unless the array has found a change",
     )
 
 
