@@ -334,7 +334,7 @@ def is_unreadable(view: VolumeView, volume: VolumeFacts) -> bool:
 def _report_read_failure(view: VolumeView, site: str, volume: VolumeFacts, failure: ReadFailure) -> Finding:
     if not failure.is_whole_disk:
         text = f"bad block: {site} cannot read the data at byte {failure.offset_bytes}"
-        detail = 'rewrite it from a host or a backup; see "A block is bad" in the recovery guide'
+        detail = "rewrite it from a host or a backup; see recovery.md#a-block-is-bad"
         return view.report(Kind.BAD_BLOCK, text, detail, site=site, since=failure.since)
 
     level = Level.NO_SERVICE if is_unreadable(view, volume) else Level.AT_RISK
