@@ -26,7 +26,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from itertools import islice, takewhile
 from pathlib import Path
-from typing import Any
+from typing import Any, Unpack
 
 from storage_model.event_marks import EventMarks
 from storage_model.process.atomic_files import write_atomically
@@ -290,12 +290,12 @@ class EventHistory:
         """Return the latest ``count`` events of both sites, oldest first."""
         return select_events(self.local.list_latest(count) + self.peer_copy.list_latest(count))[-count:]
 
-    def record(self, level: int, category: str, template: str, text: str, brief: str = "") -> None:
+    def record(self, level: int, category: str, template: str, text: str, **marks: Unpack[EventMarks]) -> None:
         """Add an event that is not logged. ``template`` is the part of ``text`` that all events of its kind share."""
-        self.local.add(_build_event(time.time(), self.site, level, category, template, text, {"brief": brief}))
+        self.local.add(_build_event(time.time(), self.site, level, category, template, text, marks))
 
     def _record_lifecycle(self, level: int, what: str, detail: str) -> None:
-        self.record(level, "array", what, f"{what}: {detail}")
+        self.record(level, "array", what, f"{what}: {detail}", is_local=True)
 
 
 def make_event(record: logging.LogRecord, site: str) -> Event:

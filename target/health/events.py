@@ -20,6 +20,10 @@ _TRANSIENT_KINDS = frozenset(
         Kind.QUORUM_BLOCKED,
     }
 )
+_START_KINDS = _TRANSIENT_KINDS | {Kind.LINK_DOWN, Kind.NOT_SERVED, Kind.SUSPENDED}
+"""The findings of a normal start. A restarted array delays its link, so the peer need not be missing."""
+_STARTING = "starting"
+_CATEGORY = "health"
 _LOG_LEVELS = {Level.HEALTHY: logging.INFO, Level.AT_RISK: logging.WARNING, Level.NO_SERVICE: logging.ERROR}
 
 
@@ -28,7 +32,7 @@ class HealthEvents:
 
     def __init__(self, history: EventHistory) -> None:
         self._history = history
-        self._title = Level.HEALTHY.label
+        self._title = _STARTING
         self._grace_seconds = 0.0
         self._grace_began_at = 0.0
 
@@ -37,8 +41,10 @@ class HealthEvents:
 
         ``is_peer_new`` means that the peer has never connected.
         """
-        was_healthy = self._title == Level.HEALTHY.label
-        grace_seconds = _choose_grace_seconds(health, is_peer_new=is_peer_new) if was_healthy else 0.0
+        if self._title == _STARTING and health.level is Level.HEALTHY and not self._was_last_unhealthy():
+            self._title = health.title  # a normal start needs no event
+
+        grace_seconds = self._choose_grace_seconds(health, is_peer_new=is_peer_new)
         if grace_seconds != self._grace_seconds:
             self._grace_seconds = grace_seconds
             self._grace_began_at = now
@@ -49,18 +55,31 @@ class HealthEvents:
             text = f"health: {self._title} -> {health.format_headline()}"
             # A healthy summary starts with the reporting site, so it would keep both sites' events from merging.
             brief = f"health: {self._title} -> {health.title}" if health.level is Level.HEALTHY else ""
-            self._history.record(_LOG_LEVELS[health.level], "health", health.level, text, brief)
+            self._history.record(_LOG_LEVELS[health.level], _CATEGORY, health.level, text, brief=brief)
             self._title = health.title
 
+    def _was_last_unhealthy(self) -> bool:
+        """Return True if this site's latest health event, which may be from an earlier run, reports a problem."""
+        levels = [event.level for event in self._history.local.events if event.category == _CATEGORY]
+        return bool(levels) and levels[-1] != "info"
 
-def _choose_grace_seconds(health: Health, *, is_peer_new: bool) -> float:
-    """Return how long ``health`` must last to become an event. That is 0 unless a normal command can explain it."""
-    if is_peer_new and _has_only_risks(health, {Kind.LINK_DOWN}):  # the new site starts after its join
-        return RECONNECT_GRACE_SECONDS
-    return TRANSIENT_SECONDS if _has_only_risks(health, _TRANSIENT_KINDS) else 0.0
+    def _choose_grace_seconds(self, health: Health, *, is_peer_new: bool) -> float:
+        """Return how long ``health`` must last to become an event: 0 unless a start or a command can explain it."""
+        if self._title not in (_STARTING, Level.HEALTHY.label):
+            return 0.0
+        if is_peer_new and _has_only_risks(health, {Kind.LINK_DOWN}):  # the new site starts after its join
+            return RECONNECT_GRACE_SECONDS
+        if self._title == _STARTING and _has_only_problems(health, _START_KINDS):
+            return TRANSIENT_SECONDS
+        return TRANSIENT_SECONDS if _has_only_risks(health, _TRANSIENT_KINDS) else 0.0
 
 
 def _has_only_risks(health: Health, kinds: Collection[Kind]) -> bool:
     """Return True if the level is AT RISK, and only because of findings of these ``kinds``."""
-    risks = (each for each in health.findings if each.level is not Level.HEALTHY)
-    return health.level is Level.AT_RISK and all(each.kind in kinds for each in risks)
+    return health.level is Level.AT_RISK and _has_only_problems(health, kinds)
+
+
+def _has_only_problems(health: Health, kinds: Collection[Kind]) -> bool:
+    """Return True if the level is not HEALTHY, and only because of findings of these ``kinds``."""
+    problems = (each for each in health.findings if each.level is not Level.HEALTHY)
+    return health.level is not Level.HEALTHY and all(each.kind in kinds for each in problems)
