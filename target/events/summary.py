@@ -37,7 +37,9 @@ class LiveSummary:
 
     def __init__(self, shown: Sequence[Event] = ()) -> None:
         self._held: list[Event] = []
-        self._attempted_at = {_identify_line(each): each.last_time or each.time for each in shown if each.is_attempt}
+        self._attempted_at: dict[Hashable, float] = {}
+        for line in shown:
+            self._note_if_new(line)
 
     def add(self, events: Sequence[Event]) -> list[Event]:
         """Take the next batch, which may be empty, and return the lines that are now due."""
@@ -54,11 +56,13 @@ class LiveSummary:
         return list(filter(self._note_if_new, map(_merge, lines[:due_count])))
 
     def _note_if_new(self, line: Event) -> bool:
+        if _is_turning_point(line):
+            self._attempted_at.clear()
         if not line.is_attempt:
             return True
         key = _identify_line(line)
         is_new = line.time - self._attempted_at.get(key, -inf) > REPEAT_SECONDS
-        self._attempted_at[key] = line.time
+        self._attempted_at[key] = line.last_time or line.time
         return is_new
 
 
@@ -66,10 +70,16 @@ def _identify_line(line: Event) -> Hashable:
     return line.site, line.level, line.text
 
 
+def _is_turning_point(line: Event) -> bool:
+    """Return True for a tiebreak or a failure of a pair. The attempts after it are the hosts' reaction to it."""
+    return line.category == "pair" and line.level != "info"
+
+
 def _count_repetitions(lines: Sequence[Event]) -> list[Event]:
     """Merge each line into the previous equal one, if it follows that directly or is an attempt.
 
-    A state that changes and changes back therefore keeps its lines, and their order.
+    A state that changes and changes back therefore keeps its lines, and their order. No attempt is merged across a
+    turning point.
     """
     counted: list[Event] = []
     latest: dict[Hashable, int] = {}  # the index of each kind of line
@@ -81,6 +91,8 @@ def _count_repetitions(lines: Sequence[Event]) -> list[Event]:
             if line.time - (first.last_time or first.time) <= REPEAT_SECONDS:
                 counted[index] = replace(first, count=first.count + line.count, last_time=line.time)
                 continue
+        if _is_turning_point(line):
+            latest.clear()
         latest[key] = len(counted)
         counted.append(line)
     return counted
@@ -103,10 +115,12 @@ def _group(events: Sequence[Event]) -> list[list[Event]]:
     """
     lines = [[event] for event in _omit_steps(events)]
     lines = _join(lines, lambda reports: reports[0].site)
-    return _join(lines, lambda reports: frozenset(event.object_name for event in reports))
+    return _join(lines, lambda reports: frozenset(event.object_name for event in reports), is_across_sites=True)
 
 
-def _join(lines: Sequence[list[Event]], get_scope: Callable[[list[Event]], Hashable]) -> list[list[Event]]:
+def _join(
+    lines: Sequence[list[Event]], get_scope: Callable[[list[Event]], Hashable], *, is_across_sites: bool = False
+) -> list[list[Event]]:
     """Join the lines that have the same change and the same scope, and that begin within ``MERGE_SECONDS``."""
     joined: list[list[Event]] = []
     indexes: defaultdict[Hashable, list[int]] = defaultdict(list)  # those of the lines of each change and scope
@@ -121,6 +135,8 @@ def _join(lines: Sequence[list[Event]], get_scope: Callable[[list[Event]], Hasha
         # a change that happens twice has two lines.
         sources = [(event.site, event.object_name) for event in reports]
         first_allowed = max(first_recent, *(latest.get(source, -1) + 1 for source in sources))
+        if is_across_sites and reports[0].is_local:  # a change of its own, which must not move before another line
+            first_allowed = max(first_allowed, len(joined) - 1)
 
         candidates = indexes[_identify_change(reports[0]), get_scope(reports)]
         position = bisect_left(candidates, first_allowed)

@@ -45,7 +45,7 @@ class Event(Message, frozen=True):
     is_local: bool = False
     """True if ``brief`` is about ``site`` alone, as in "the local disk", so that two reports are two changes."""
     is_attempt: bool = False
-    """True for a request that hosts keep repeating. The short view has one line for it, whatever happens in between."""
+    """True for a request that hosts keep repeating. The short view has one line for it, until a pair has a failure."""
     count: int = 1
     """The number of occurrences: more than one if a rate limit has omitted some, or the short view has merged them."""
     last_time: Annotated[float, Meta(ge=0, lt=_MAX_TIME)] = 0.0

@@ -105,7 +105,7 @@ def test_events_without_marks_are_shown_in_full_and_merged_if_equal() -> None:
     assert show(summarize(events)) == ["[a, b] configuration reloaded"]
 
 
-def test_attempts_of_two_hosts_have_one_line_each_whatever_happens_between():
+def test_attempts_of_two_hosts_have_one_line_each_despite_other_events():
     events = []
     for second in range(0, 500, 5):
         events += [event(second, "b", f"{host} refused", is_attempt=True) for host in ("node2", "node3")]
@@ -119,6 +119,22 @@ def test_attempts_of_two_hosts_have_one_line_each_whatever_happens_between():
         ("node3 refused", 0, 100, 495),
         ("node2 refused", 501 + REPEAT_SECONDS, 1, 0),
     ]
+
+
+def test_attempt_after_the_loss_of_a_site_has_its_own_line():
+    first, second, third, fourth = (event(time, "b", "node2 reset quorum", is_attempt=True) for time in (0, 5, 10, 15))
+    loss = event(7, "b", "tiebreak started", "warning")
+    lines = summarize([first, second, loss, third, fourth])
+    assert [(each.time, each.count) for each in lines] == [(0, 2), (7, 1), (10, 2)]
+
+    live = LiveSummary(summarize([first]))
+    assert [line for batch in ([second, loss], [third, fourth], []) for line in live.add(batch)] == [loss, third]
+
+
+def test_start_of_the_second_site_is_not_listed_before_its_join():
+    first, second = (event(time, site, "array starting", is_local=True) for time, site in ((0, "a"), (1, "b")))
+    lines = summarize([first, event(0.5, "a", "site b: joined"), second])
+    assert show(lines) == ["[a] array starting", "[a] site b: joined", "[b] array starting"]
 
 
 def test_other_events_are_counted_only_if_nothing_is_between_them():
