@@ -20,12 +20,14 @@ from target.scsi.unit.logical_unit import LogicalUnit
 log = logging.getLogger("pairvol.management")
 
 _PUBLIC_ARGUMENTS = frozenset(
-    """action address addresses endpoints every fence file group keep near new_name owner point rate site size snapshot
-    source to volumes""".split()
+    """action address addresses endpoints every fence file group groups keep mode near new_name owner point rate site
+    size snapshot source to volumes""".split()
 )
 """The arguments that are logged besides ``name`` and flags. Any other argument may be a secret."""
 _REFUSALS = {(refusal.sense_key, refusal.asc_ascq): refusal for refusal in Refusal}
 _ARBITRATION_ACTIONS = (PairOut.RESYNC, PairOut.SWAP_RESYNC, PairOut.WITHDRAW)
+_REFUSALS_OF_A_LOSER = (Refusal.MIRRORING, Refusal.EPOCH_CHANGED, Refusal.OWNED)
+"""The refusals of a claim that mean only that the quorum disk has an owner. Their texts would read as a fault."""
 _MAX_VALUE_LENGTH = 223
 _MAX_COUNTED_REFUSALS = 256
 """The number of different refusals whose repetitions are counted while the rate limit omits them."""
@@ -76,8 +78,8 @@ class CommandLog:
             elif isinstance(error, CheckCondition):
                 refusal = _REFUSALS.get((error.sense_key, error.asc_ascq))
                 reason = str(error) if refusal is None else refusal.describe(self._sites)
-                if is_arbitration:
-                    reason += _describe_owner(unit)
+                if is_arbitration and (owner := _describe_owner(unit)):
+                    reason = owner if refusal in _REFUSALS_OF_A_LOSER else f"{reason}; {owner}"
                 self.log_refusal(label, origin, reason, host)
             else:
                 self.log_refusal(label, origin, str(error) or "aborted before its outcome was known", host)
@@ -92,7 +94,7 @@ def get_subject(arguments: JsonObject) -> str:
 
 
 def describe_command(name: str, arguments: JsonObject) -> str:
-    """Return a command with the arguments that cannot be secret: ``volume add db (size 1G, active/active)``."""
+    """Return a command with the arguments that cannot be secret: ``volume add db (size 1G, mode local)``."""
     options = []
     for key, value in arguments.items():
         items = value if isinstance(value, list) else [value]
@@ -123,7 +125,7 @@ def _describe_arbitration(unit: LogicalUnit, command: PairControlOut) -> str:
 
 def _describe_owner(unit: LogicalUnit) -> str:
     owner = None if unit.pair is None else unit.pair.status().owner
-    return "" if owner is None else make_printable(f"; {shorten_name(owner.initiator_name)} owns the quorum disk")
+    return "" if owner is None else make_printable(f"{shorten_name(owner.initiator_name)} owns the quorum disk")
 
 
 def _describe_pair_control(unit: LogicalUnit, command: PairControlOut) -> str:

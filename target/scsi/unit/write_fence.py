@@ -8,8 +8,8 @@ from asyncio import Event
 from collections.abc import Callable
 from typing import Protocol
 
-from storage_model.event_marks import STEP
-from storage_model.nexus import ITNexus
+from storage_model.event_marks import STEP, EventMarks
+from storage_model.nexus import ITNexus, shorten_name
 from storage_model.protocol.pair_status import PairStatus
 from storage_model.shell import format_command
 
@@ -62,6 +62,10 @@ class WriteFence:
         self._logged.add(name)
 
         status = get_status()
+        brief = (
+            f"volume {status.volume_name}: {command} by {shorten_name(name)}: refused: that host is fenced, because"
+            f" {shorten_name(self.winner)} has last won the quorum disk of group {status.group_name}"
+        )
         log.log(
             logging.WARNING if is_event else logging.INFO,
             "volume %s: RESERVATION CONFLICT for %s from %s: the host is fenced, because %s has last won the quorum"
@@ -72,5 +76,5 @@ class WriteFence:
             self.winner,
             status.group_name,
             format_command("pairvol pair unfence {}", status.group_name),
-            extra=None if is_event else STEP,
+            extra=EventMarks(brief=brief) if is_event else STEP,
         )

@@ -208,6 +208,8 @@ async def test_dry_run_leaves_no_event(tmp_path: Path) -> None:
 def test_only_arguments_that_cannot_be_secret_are_logged() -> None:
     arguments = {"name": "db", "size": "1G", "erase": True, "force": False, "token": "x", "endpoints": ["http://a:x@b"]}
     assert describe_command("volume add", arguments) == "volume add db (size 1G, erase, endpoints)"
+    assert describe_command("volume set", {"name": "db", "mode": "local"}) == "volume set db (mode local)"
+    assert describe_command("host set", {"name": "node1", "groups": ["shop"]}) == "host set node1 (groups shop)"
     assert describe_command("volume add", {"name": "a\nb"}) == r"volume add a\nb"
 
 
