@@ -31,6 +31,7 @@ class Host:
         """Log in and start the heartbeat. ``cleanup`` ends both. Raises SessionError or MqttError."""
         quorum = await site.open_disk(QUORUM, cleanup)
         data = await site.open_disk(DATA, cleanup)
+        await data.check_path()  # as the scan of a real host does; health reports a standby that has not seen a disk
         heartbeat = await cleanup.enter_async_context(network.connect(site.host))
         return cls(site.host, site, quorum, data, heartbeat)
 

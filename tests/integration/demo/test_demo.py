@@ -98,7 +98,9 @@ def test_demo_fits_two_screens_and_keeps_usable_sites(tmp_path: Path) -> None:
         events_command = demo.read_until(" events")
         events = run_printed(events_command)
         assert len(events.splitlines()) <= MAX_EVENT_LINES and "automatic takeover" in events, events
-        assert re.search(r"RESERVE of quorum by .*: refused: .*; \w+-host owns the quorum disk", events), events
+        assert re.search(r"RESERVE of quorum by \S+: refused: \w+-host owns the quorum disk", events), events
+        assert "has sent no command" not in events, "the standby that takes over was ready"
+        assert re.search(r"volume data: WRITE_10 by \w+-host: refused: that host is fenced", events), events
         all_events = run_printed(f"{events_command.strip()} -v")
         assert not re.search(r"resync.*refused", all_events), all_events
         assert "--script" in run_printed(demo.read_until(" host add "))
