@@ -1,16 +1,15 @@
 """The short view of events has one line for each occurrence, at its true time."""
 
+import asyncio
 import re
 import time
 
 import pytest
 
 from initiator_shim.device import ReservationConflict
-from storage_model.errors import UserError
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, ClientLogRateLimit
 from target.api.commands.events import Event
 from target.events.summary import summarize
-from target.management.execution.context import require_trusted_link
 from target.testing.harness.waiting import wait_until
 from tests.support.managed_sites import ManagedSites
 
@@ -43,12 +42,49 @@ def test_standby_that_repeats_its_reserve_has_one_line_with_the_count(array_pair
     assert re.search(rf"RESERVE of quorum by node-b: refused: .* \({count} times, until [-\d: ]+\)$", line)
 
 
+def test_challenges_during_a_cut_heartbeat_have_two_lines_and_change_no_owner(array_pair):
+    owner = array_pair.a.host()
+    standby = array_pair.b.host()
+    owner.reserve()
+    for _ in range(3):
+        standby.reset()
+        owner.reserve()
+        with pytest.raises(ReservationConflict):
+            standby.reserve()
+
+    after_win = array_pair.a.pairvol("events").stdout.partition("a host won the quorum volume\n")[2]
+    assert re.findall(r" info +(.*) \(3 times, until", after_win) == [
+        "node-b reset quorum (LOGICAL UNIT RESET)",
+        "RESERVE of quorum by node-b: refused: node-a owns the quorum disk",
+    ], after_win
+    assert "pair quorum" not in after_win
+
+
 def test_cut_link_is_down_and_not_unauthenticated(active_active_pair):
+    """A command can arrive between the loss and its handler. Until then, the array has its channel to the peer."""
     site = active_active_pair.a
-    active_active_pair.link.cut()
-    active_active_pair.wait_until(lambda: not site.peer.link.is_up)
-    with pytest.raises(UserError, match="the link to b is down"):
-        require_trusted_link(site.array)
+    link = site.peer.link
+    handle_loss = link.on_disconnected
+    may_handle = asyncio.Event()
+
+    async def handle_loss_late(reason):
+        await may_handle.wait()
+        await handle_loss(reason)
+
+    def add_volume():
+        return site.pairvol("volume", "add", "logs", "1M", "--active-active", check=False).stderr
+
+    link.on_disconnected = handle_loss_late
+    active_active_pair.link.cut(silent=True)
+    try:
+        active_active_pair.wait_until(lambda: not link.is_up)
+        assert "the link to b is down" in add_volume()
+    finally:
+        site.thread.call(may_handle.set)
+
+    active_active_pair.wait_until(lambda: site.peer.rpc is None)
+    assert "b is not connected" in add_volume()
+    assert not re.search("authenticated|certificate", site.pairvol("events").stdout)
 
 
 @pytest.mark.slow
@@ -64,11 +100,13 @@ async def test_failover_is_listed_once_and_a_stop_differs_from_a_kill(tmp_path):
         returned_at = time.time()
         await berlin.start()
         await until_listed(berlin, "either array can take over", returned_at)
-        await until_listed(berlin, "-> HEALTHY", returned_at, "berlin")
+        await until_listed(berlin, "-> HEALTHY", returned_at, "paris")
 
         lines = await list_lines(berlin)
         (failover,) = (each for each in lines if "takeover" in each.text or "in sync -> suspended" in each.text)
         assert failover.site == "paris" and failover.time < returned_at
+        returned = [each.text for each in lines if each.time > returned_at and each.site == "berlin"]
+        assert not re.search("HEALTHY ->|paris: no answer", " ".join(returned)), returned
         assert sum("tiebreak started" in each.text for each in lines) == 1
         assert any(each.text.startswith("pair db: berlin became the secondary") for each in lines)
 

@@ -108,11 +108,12 @@ def test_metrics_report_host_io_latency_and_claims(tmp_path: Path, require_tool:
         return site.thread.call(lambda: b"".join(metrics_of(build_status(site.array), site.array.units))).decode()
 
     with closing(ArrayPair(tmp_path)) as pair:
-        disk = SCSI(pair.a.device(1), 512)
+        device = pair.a.device(1)
+        disk = SCSI(device, 512)
         for blocks in (8, 1, 256):  # one batched write, and two that take other paths
             disk.write10(0, blocks, bytes(blocks * 512))
             disk.read10(0, blocks)
-        disk.synchronizecache10(0, 0)
+        assert device.send("SYNCHRONIZE CACHE(10)").is_good
         pair.a.delay(1.1, on="read", lun=1)
         disk.read10(0, 1)
         pair.a.host().execute(Reserve6())

@@ -30,6 +30,7 @@ from tests.support.managed_sites import ManagedSite, ManagedSites
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, manage
 from tests.support.quorum_sites import quorum_sites, send
 from tests.support.witness_process import WitnessProcess
+from tests.system.linux.network import Namespace
 
 PAIRS = (
     PairSpec("db", "64MiB", active_active=True, group="shop"),
@@ -255,11 +256,11 @@ async def read_volume_rows(browser):
 
 
 @pytest.mark.slow
-async def test_page_needs_its_password_beyond_loopback_and_has_the_facts_of_status(tmp_path, browser):
+async def test_page_has_the_facts_of_status(tmp_path, browser):
     async with ManagedSites(tmp_path) as sites:
         berlin = sites.berlin
         port = free_port()
-        await berlin.manage("site set --http", address=f"0.0.0.0:{port}")
+        await berlin.manage("site set --http", address=f"127.0.0.1:{port}")
         for site, options in (
             ("berlin", "db 4M --active-active"),
             ("berlin", "quorum 16M --quorum"),
@@ -269,10 +270,7 @@ async def test_page_needs_its_password_beyond_loopback_and_has_the_facts_of_stat
             assert (await sites.cli(site, "volume", "add", *options.split())).status == 0
         await berlin.manage("host add", name="iqn.2026-11.org.example:node1", volumes=["db"])
 
-        await browser.call("Page.navigate", url=f"http://anybody:wrong@127.0.0.1:{port}/")
-        assert await browser.evaluate("document.querySelector('#health')") is None
-        password = (berlin.state / "secrets/http.token").read_text().strip()
-        await browser.call("Page.navigate", url=f"http://anybody:{password}@127.0.0.1:{port}/")
+        await browser.call("Page.navigate", url=f"http://127.0.0.1:{port}/")
         await check_page(browser, "new", "good", "node1 not logged in", "in sync, protected", "the next RESERVE wins")
         await browser.until_shown("#volume-plots svg")
 
@@ -285,6 +283,35 @@ async def test_page_needs_its_password_beyond_loopback_and_has_the_facts_of_stat
         at_berlin, _, at_paris = rows["db"] if is_berlin_left else reversed(rows["db"])
         assert at_berlin.startswith("serving primary") and at_paris.startswith("serving secondary")
         assert rows["here"] == rows["there"][::-1] and "serving" in " ".join(rows["here"])
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("require_root", "without_fork_server")
+async def test_page_needs_its_password_at_an_address_beyond_loopback(tmp_path, require_tool):
+    """A browser trusts such an address less than loopback, and denies some of its interfaces to the page."""
+    address = "192.0.2.1"
+    chromium = require_tool("chromium")
+
+    async def log_in():
+        site = ManagedSite(tmp_path, "berlin", host=address)
+        site.init()
+        async with running(site), open_browser(chromium, tmp_path) as browser:
+            await site.manage("site set --http", address=f"{address}:8260")
+            await site.manage("volume add", name="db", size="4M", mode="local")
+            for account in ("", "anybody:wrong@"):
+                reply = await browser.call("Page.navigate", url=f"http://{account}{address}:8260/")
+                assert re.search("AUTH|HTTP_RESPONSE_CODE", reply["errorText"]), reply
+
+            password = (site.state / "secrets/http.token").read_text().strip()
+            await browser.call("Page.navigate", url=f"http://anybody:{password}@{address}:8260/")
+            await browser.until_shown("#volume-plots svg", "HEALTHY", "volume add db")
+            assert not await browser.evaluate("isSecureContext")
+
+    namespace = await Namespace.make("machine", tmp_path, f"ip address add {address}/32 dev lo")
+    try:
+        await asyncio.to_thread(namespace.call, lambda: asyncio.run(log_in()))
+    finally:
+        await namespace.stop()
 
 
 @pytest.mark.slow
