@@ -107,7 +107,10 @@ class LinkProxy:
         await self._relays.stop()
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if self._cut_mode is CutMode.RESET or len(self._relays) >= _MAX_CONNECTIONS:
+        is_full = len(self._relays) >= _MAX_CONNECTIONS
+        if is_full and self._cut_mode is CutMode.SILENT:
+            next(iter(self._relays)).cancel()  # a long cut must stay silent, and the oldest connection has timed out
+        elif is_full or self._cut_mode is CutMode.RESET:
             writer.transport.abort()
             return
 

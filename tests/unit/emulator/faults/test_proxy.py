@@ -175,6 +175,22 @@ async def test_unreachable_server_drops_the_client() -> None:
     await proxy.close()
 
 
+async def test_silent_cut_drops_the_oldest_connection_at_the_limit(
+    proxy: LinkProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("target.emulator.faults.proxy._MAX_CONNECTIONS", 1)
+    oldest = await asyncio.open_connection(*proxy.address)
+    assert await round_trip(*oldest, b"a") == b"a"
+
+    proxy.cut(CutMode.SILENT)
+    newest = await asyncio.open_connection(*proxy.address)
+    assert await dropped(oldest[0])
+    proxy.release()
+    assert await round_trip(*newest, b"b") == b"b"
+    for _, writer in oldest, newest:
+        writer.close()
+
+
 async def test_close_drops_a_stalled_connection(proxy: LinkProxy) -> None:
     reader, writer = await asyncio.open_connection(*proxy.address)
     await round_trip(reader, writer, b"x")
