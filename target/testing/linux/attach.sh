@@ -41,7 +41,7 @@ find_disk() {
         devices=("$session"/device/target*/*:"$lun")
     fi
     ((${#devices[@]})) || fail "$address:$port has no LUN $lun for this host"
-    until blocks=("${devices[0]}"/block/*) && ((${#blocks[@]})); do sleep 0.02; done
+    until blocks=("${devices[0]}"/block/*) && ((${#blocks[@]})); do sleep 0.05; done
     disk=${blocks[0]##*/}
 }
 
@@ -75,7 +75,7 @@ if ((${#disks[@]} > 1)) && ! find_map; then
     for disk in "${disks[@]}"; do
         find_map || multipathd add path "$disk" >/dev/null || true # which fails while multipathd is starting
     done
-    until find_map; do sleep 0.05; done
+    until find_map; do sleep 0.2; done
 fi
 
 if find_map; then

@@ -27,7 +27,9 @@ from target.testing.site import Site
 
 RUN_SECONDS = 120.0
 """The default time limit of a command, and of a wait."""
-_POLL_SECONDS = 0.2
+_MIN_PAUSE_SECONDS, _MAX_PAUSE_SECONDS = 0.2, 2.0
+_PAUSE_PER_ATTEMPT = 3
+"""A wait pauses for this multiple of its command's time, which leaves the host's one processor to the awaited work."""
 _KILL_SECONDS = 5.0
 _SYNC_SECONDS = 10.0
 _QUOTED_OUTPUT_LENGTH = 4000
@@ -148,6 +150,7 @@ class LinuxHost:
         last = "it has not ended"
         with self._recorder.timing(f"wait until $ {_describe(command)}", Weight.CHANGE) as entry:
             while (remaining := deadline - time.monotonic()) > 0:
+                started_at = time.monotonic()
                 try:
                     result = _decode(self._execute(self.prepare(), command, timeout=remaining))
                 except TimeoutError:
@@ -156,7 +159,8 @@ class LinuxHost:
                     entry.result = "exit 0"
                     return result
                 last = f"its last result was exit {result.returncode}{_quote(result.stdout, result.stderr)}"
-                time.sleep(_POLL_SECONDS)
+                pause = _PAUSE_PER_ATTEMPT * (time.monotonic() - started_at)
+                time.sleep(max(_MIN_PAUSE_SECONDS, min(pause, _MAX_PAUSE_SECONDS, deadline - time.monotonic())))
             raise TimeoutError(f"host {self.name}: waited {timeout:g} s for {_describe(command)}; {last}")
 
     def copy_in(self, source: StrPath, destination: StrPath) -> None:
@@ -195,7 +199,10 @@ class LinuxHost:
         machine = self.prepare()
         with self._recorder.timing(f"attach {' '.join(names)}", Weight.CHANGE) as entry:
             command = ["bash", str(Path(__file__).with_name("attach.sh"))]
-            result = _decode(self._execute(machine, command, "".join(f"{line}\n" for line in lines), timeout))
+            try:
+                result = _decode(self._execute(machine, command, "".join(f"{line}\n" for line in lines), timeout))
+            except TimeoutError:
+                raise TimeoutError(f"host {self.name}: no disk after {timeout:g} s: {' '.join(names)}") from None
             entry.result = abbreviate(result.stderr if result.returncode else result.stdout)
             if result.returncode:
                 reason = "; ".join(result.stderr.splitlines())
@@ -248,7 +255,8 @@ class LinuxHost:
         """End the cuts between this host and each of ``others``. Without arguments, end all its cuts."""
         ends = self._find_ends(others) if others else self._routes.list_cut_ends()
         self._routes.restore(ends)
-        self._recorder.add(f"connected again to {', '.join(map(str, ends))}")
+        if ends:
+            self._recorder.add(f"connected again to {', '.join(map(str, ends))}")
 
     def allow(self, *servers: str) -> None:
         """Let the host connect to TCP servers that are not fixtures. Each is a URL or a ``HOST:PORT``."""

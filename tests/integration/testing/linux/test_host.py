@@ -144,6 +144,11 @@ def test_attach_uses_chap_and_finds_a_later_lun(iscsi_array_factory, host, attac
         attach(url, url[:-1] + "1")
 
 
+def test_attach_that_times_out_names_the_url(iscsi_array, host, attach):
+    with pytest.raises(TimeoutError, match=f"host alpha: no disk after 0.001 s: {iscsi_array.url}$"):
+        attach(iscsi_array.url, timeout=0.001)
+
+
 def test_cut_of_one_port_leaves_the_other_path_and_the_other_host(iscsi_array_factory, host, other, attach):
     array = iscsi_array_factory(ports=2)
     first, second = array.ports
