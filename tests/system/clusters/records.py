@@ -85,5 +85,5 @@ def missing(records: Iterable[Acknowledged], file: str) -> set[int]:
         record.number
         for record in records
         if record.number >= len(lines)
-        or lines[record.number].split() != [str(record.number), f"guest{record.host + 1}"]
+        or not re.fullmatch(rf"{record.number} (guest|node){record.host + 1} *", lines[record.number])
     }

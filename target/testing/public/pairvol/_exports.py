@@ -45,6 +45,7 @@ from target.iscsi.request_history import RequestRecord
 from target.testing.array import IscsiArray, Port, Snapshot, VolumeData
 from target.testing.crash_states import CrashState, RecordedWrite, WriteLog
 from target.testing.faults import InjectedFault, UnusedFaultWarning
+from target.testing.linux.cluster import ClusterFailed, LinuxCluster, LinuxClusterFactory
 from target.testing.linux.host import CommandFailed, LinuxHost
 from target.testing.linux.network import LinuxHostFactory, LinuxNetwork
 from target.testing.network import Link, Witness, running_witness
@@ -66,6 +67,7 @@ __all__ = [
     "Capabilities",
     "Capacity",
     "CheckCondition",
+    "ClusterFailed",
     "CommandAborted",
     "CommandFailed",
     "CommandTimeout",
@@ -82,6 +84,8 @@ __all__ = [
     "IscsiArray",
     "LbaStatus",
     "Link",
+    "LinuxCluster",
+    "LinuxClusterFactory",
     "LinuxHost",
     "LinuxHostFactory",
     "LinuxNetwork",

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
         ArrayPair,
         ArrayPairFactory,
         IscsiArray,
+        LinuxCluster,
+        LinuxClusterFactory,
         LinuxHostFactory,
         LinuxNetwork,
         Report,
@@ -53,6 +55,8 @@ _RECORDINGS: dict[pytest.Config, _Recording] = {}
 
 _SETUP_TIMES: dict[str, tuple[float, float]] = {}
 """The Unix times of the start and the end of the setup of each of the user's active fixtures, by name."""
+_SHARED_CLUSTERS: list[LinuxCluster] = []
+"""The clusters of the running module."""
 
 
 def _import_api() -> ModuleType:
@@ -104,6 +108,8 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
 
     result = outcome.get_result()
     if result.failed:
+        for cluster in _SHARED_CLUSTERS if _uses_shared_cluster(item) else ():
+            recording.report.watch(cluster.sites.a, cluster.sites.b)
         recording.text = recording.report.format_failure(recording.make_directory)
 
     # JUnit takes the log from the report of the teardown, so that has the section too.
@@ -245,3 +251,50 @@ def linux_host(linux_network: LinuxNetwork) -> LinuxHostFactory:
     Examples: ``linux_host()`` and ``linux_host("db1", packages=["postgresql"])``.
     """
     return linux_network.add_host
+
+
+@pytest.fixture
+def linux_cluster(
+    pairvol_report: Report, linux_network: LinuxNetwork, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[LinuxClusterFactory]:
+    """A function that builds a Pacemaker cluster for one test, with the keyword arguments of :class:`LinuxCluster`.
+
+    Examples: ``linux_cluster(files="/srv/shop")`` and ``linux_cluster(stop_after="corosync")``.
+    """
+    with ExitStack() as stack:
+
+        def start(**options: Any) -> LinuxCluster:
+            with pairvol_report.omitting_setup():
+                started = _import_api().LinuxCluster(linux_network, tmp_path_factory.mktemp("sites"), **options)
+            cluster: LinuxCluster = stack.enter_context(closing(started))
+            pairvol_report.watch(cluster.sites.a, cluster.sites.b)
+            return cluster
+
+        yield start
+
+
+@pytest.fixture(scope="module")
+def module_linux_cluster(
+    pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[LinuxClusterFactory]:
+    """Like ``linux_cluster``, but for a module-scoped fixture. Each cluster lasts until the end of the module."""
+    with ExitStack() as stack:
+        stack.callback(_SHARED_CLUSTERS.clear)
+
+        def start(**options: Any) -> LinuxCluster:
+            network = stack.enter_context(_import_api().LinuxNetwork(partial(_show_progress, pytestconfig)))
+            started = _import_api().LinuxCluster(network, tmp_path_factory.mktemp("sites"), **options)
+            _SHARED_CLUSTERS.append(stack.enter_context(closing(started)))
+            return _SHARED_CLUSTERS[-1]
+
+        yield start
+
+
+def _uses_shared_cluster(item: pytest.Item) -> bool:
+    return "module_linux_cluster" in getattr(item, "fixturenames", ())
+
+
+def pytest_itemcollected(item: pytest.Function) -> None:
+    """Give each test of a shared cluster a report. A module-scoped fixture cannot request one."""
+    if _uses_shared_cluster(item) and "pairvol_report" not in item.fixturenames:
+        item.fixturenames.insert(0, "pairvol_report")

@@ -9,6 +9,8 @@ itself. This module exports every name that a test needs.
 - ``array_pair_factory``: a function that starts such sites with a witness or a fence level.
 - ``active_active_pair``: an :class:`ActiveActivePair`, two sites with an active/active volume and automatic failover.
 - ``linux_host``: a function that boots a :class:`LinuxHost` with open-iscsi and multipath, without root.
+- ``linux_cluster``: a function that builds a :class:`LinuxCluster`, two such hosts with Pacemaker on two sites.
+- ``module_linux_cluster``: the same for a cluster that the tests of a module share.
 - ``witness_url``: the URL of a built-in witness.
 
 Example::
