@@ -11,6 +11,7 @@ _QUICK_TESTS = "scripts/test -q --suite quick --ignore tests/test_architecture.p
 _SYSTEM_TESTS = "scripts/test --system -q --durations 20"
 _GUEST_TESTS = "scripts/test --system -v --no-header -o console_output_style=times"
 _CLUSTER_TESTS = f"{_GUEST_TESTS} --exitfirst --suite failover"
+_FETCH_GUEST = '"${PAIRVOL_VENV:-.venv}/bin/pairvol" guest fetch'
 _SIMULATE = "scripts/verify simulate --seed 0"  # fixed seeds, so that the result is repeatable
 
 TEST = (
@@ -20,12 +21,14 @@ TEST = (
     Stage("tests", f"{_QUICK_TESTS} --numprocesses {_WORKERS} --dist worksteal", after=("compile",)),
 )
 
-_CLUSTER = Stage("cluster", _CLUSTER_TESTS, after=("install",))
+_CLUSTER = Stage("cluster", _CLUSTER_TESTS, after=("guest",))
 CI = (
     Stage("install", "scripts/test --install", is_prerequisite=True),
     # The README's two commands, scripts/demo and scripts/test, as an ordinary user on a machine that has only Python.
     Stage("readme", "scripts/verify debian", after=("install",)),
     Stage("pages", "scripts/check-workflows && scripts/check-shell && scripts/docs", after=("install",)),
+    # Each set of packages that a test or a page gives to linux_host. A download would exceed the tests' time limits.
+    Stage("guest", f"{_FETCH_GUEST} --cluster && {_FETCH_GUEST} --package fence-agents-mpath", after=("install",)),
     _CLUSTER,
     Stage(
         "system",
@@ -36,9 +39,8 @@ CI = (
 
 RELEASE = (
     *(stage for stage in CI if stage is not _CLUSTER),
-    # CI's fault and the others share one cluster.
     replace(_CLUSTER, command=f"{_CLUSTER_TESTS} --suite faults"),
-    Stage("hosts", f"{_GUEST_TESTS} --suite hosts", after=("pages",)),
+    Stage("hosts", f"{_GUEST_TESTS} --suite hosts", after=("pages", "guest")),
     Stage("upgrade", f"{_SYSTEM_TESTS} --suite upgrade --fork-server", after=("readme",)),
     # The stage "system" needs both cores, so the others run before or after it.
     Stage(

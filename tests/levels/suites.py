@@ -34,9 +34,23 @@ class Suite(StrEnum):
 
 
 _CLUSTER = "tests/system/clusters/test_pacemaker_quorum.py::TestWithWitness"
+_FIXTURE = "tests/system/clusters/test_linux_cluster.py"
 PREFIXES = {
-    Suite.FAILOVER: (f"{_CLUSTER}::test_loss_of_the_owners_site", f"{_CLUSTER}::test_planned_stop"),
+    Suite.FAILOVER: (
+        f"{_FIXTURE}::test_service_survives",
+        f"{_FIXTURE}::test_pacemaker_fences",
+        f"{_FIXTURE}::test_new_cluster",
+        f"{_FIXTURE}::test_resources_are",
+        f"{_FIXTURE}::test_failed_step",
+        f"{_FIXTURE}::test_thawed_owner",
+        f"{_FIXTURE}::test_no_fault_so_far",
+        f"{_FIXTURE}::test_silent_loss",
+        f"{_FIXTURE}::test_planned_stop",
+    ),
     Suite.FAULTS: (
+        f"{_FIXTURE}::test_service_leaves_an_isolated_site",
+        f"{_CLUSTER}::test_loss_of_the_owners_site",
+        f"{_CLUSTER}::test_planned_stop",
         f"{_CLUSTER}::test_queued_writes_of_a_former_owner",
         f"{_CLUSTER}::test_return_of_the_heartbeat",
         f"{_CLUSTER}::test_basic_fault",
