@@ -5,15 +5,18 @@ that it has touched, including its page cache. The exit status is 1 if a goal is
 """
 
 import argparse
+import compileall
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from pathlib import Path
 from statistics import mean, median
 
-from pairvol.testing import LinuxHost, LinuxNetwork, start_array
+from pairvol.testing import LinuxCluster, LinuxHost, LinuxNetwork, start_array
 from storage_model.options.sizes import format_bytes
+from target.testing.harness.processes import ROOT
 
 _Setup = Callable[[], AbstractContextManager[Sequence[LinuxHost]]]
 
@@ -26,7 +29,17 @@ def _host_with_disk() -> Iterator[Sequence[LinuxHost]]:
         yield [host]
 
 
-_SETUPS: dict[str, tuple[_Setup, float]] = {"host": (_host_with_disk, 5.0)}
+@contextmanager
+def _cluster() -> Iterator[Sequence[LinuxHost]]:
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        LinuxNetwork() as network,
+        closing(LinuxCluster(network, Path(directory), files="/srv/shop")) as cluster,
+    ):
+        yield cluster.nodes
+
+
+_SETUPS: dict[str, tuple[_Setup, float]] = {"host": (_host_with_disk, 5.0), "cluster": (_cluster, 30.0)}
 """Each setup, with its goal in seconds."""
 
 
@@ -50,6 +63,10 @@ def main() -> None:
     parser.add_argument("--only", choices=list(_SETUPS), help="measure one setup")
     parser.add_argument("--rounds", type=int, default=3, help="runs per figure (default: %(default)s)")
     options = parser.parse_args()
+
+    # As pip does. In a checkout without bytecode, each host would compile the shim and the agents again.
+    for package in "initiator_shim", "storage_model", "target":
+        compileall.compile_dir(ROOT / package, quiet=1)
 
     is_missed = False
     for name in [options.only] if options.only else _SETUPS:
