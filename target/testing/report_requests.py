@@ -81,7 +81,7 @@ def list_violation_lines(testbeds: Sequence[Testbed]) -> Iterator[Line]:
     """Yield one line for each rule that an initiator has broken, at the latest time that it did."""
     offset = time.time() - time.monotonic()
     for testbed in testbeds:
-        for when, violation in testbed.checks.list_with_times() if testbed.checks is not None else ():
+        for when, violation in testbed.checks.list_latest() if testbed.checks is not None else ():
             text = f"violation: {replace(violation, initiator=shorten_host(violation.initiator))}"
             # A command with a broken header, or before the login, has no other line.
             header = bytes.fromhex(violation.header)

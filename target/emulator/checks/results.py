@@ -76,7 +76,7 @@ class CheckResults:
         self.tolerated: set[Rule] = set()
         self._resets: dict[tuple[str, str, int], ConnectionReset] = {}  # by initiator name, ISID and target port
         self._violations: dict[tuple[Rule, str, str, str], Violation] = {}
-        self._times: dict[tuple[Rule, str, str, str], float] = {}  # of the latest PDU of each violation
+        self._latest: dict[tuple[Rule, str, str, str], tuple[float, Violation]] = {}  # with the time of that PDU
         self._listed: Counter[Rule] = Counter()
 
     def add_session(self, session: SessionRecord) -> None:
@@ -100,20 +100,19 @@ class CheckResults:
 
     def add(self, rule: Rule, initiator: str, pdu: str, header: bytes, field: str, problem: str, now: float) -> None:
         key = rule, initiator, pdu, field
+        detail = f"{field} {problem}"
         if (first := self._violations.get(key)) is not None:
-            self._times[key] = now
-            self._violations[key] = replace(first, count=first.count + 1)
+            counted = self._violations[key] = replace(first, count=first.count + 1)
+            self._latest[key] = now, replace(counted, detail=detail, header=header.hex())
         elif self._listed[rule] < MAX_VIOLATIONS_PER_RULE:
             self._listed[rule] += 1
-            self._times[key] = now
             section = f"{rule.standard} {rule.section}"
-            detail = f"{field} {problem}"
             self._violations[key] = Violation(str(rule), rule.level, section, initiator, pdu, detail, header.hex())
+            self._latest[key] = now, self._violations[key]
 
     def list_violations(self) -> list[Violation]:
-        return [violation for _, violation in self.list_with_times()]
+        return [each for (rule, *_), each in self._violations.items() if rule not in self.tolerated]
 
-    def list_with_times(self) -> list[tuple[float, Violation]]:
-        """Return the monotonic time of the latest PDU of each violation, and the violation. Thread-safe."""
-        violations = self._violations.copy()
-        return [(self._times[key], each) for key, each in violations.items() if key[0] not in self.tolerated]
+    def list_latest(self) -> list[tuple[float, Violation]]:
+        """Return each violation as its latest PDU has caused it, after that PDU's monotonic time. Thread-safe."""
+        return [each for (rule, *_), each in self._latest.copy().items() if rule not in self.tolerated]

@@ -332,6 +332,16 @@ def test_warnings_still_reach_the_log_file_and_junit_has_the_report(tmp_path: Pa
     assert {line.split()[0] for line in (tmp_path / "log").read_text().splitlines()} == {"WARNING"}
 
 
+def test_repeated_violation_is_shown_with_the_command_at_whose_time_it_stands(tmp_path: Path) -> None:
+    with start_array("8M") as array, closing(Report(is_log_wanted=False)) as report:
+        report.watch(array)
+        for lba in (1_000_000, 2_000_000):
+            array.device().send("READ(10)", lba=lba)
+        (line,) = (each for each in report.format_failure(lambda: tmp_path).splitlines() if "violation:" in each)
+        assert "LBA 2000000" in line and "[28 00 00 1e 84 80" in line
+        assert "LBA 1000000" in array.violations[0].detail
+
+
 def test_array_that_outlives_a_report_keeps_its_events() -> None:
     with closing(Report(is_log_wanted=False)):
         array = start_array()
