@@ -11,6 +11,7 @@ from pairvol.testing import (
     CommandTimeout,
     Device,
     IscsiArray,
+    Pdu,
     PendingCommand,
     ScsiCommandPdu,
     SessionLost,
@@ -70,6 +71,24 @@ def test_write_at_the_secondary_is_not_stored_after_its_cancellation(active_acti
     disk.write(1, BLOCK)
     assert active_active_pair.a.volume().read(0) == active_active_pair.b.volume().read(0) == contents
     assert is_cancelled or contents == BLOCK
+
+
+def test_command_that_is_repeated_during_its_abort_is_aborted_again(iscsi_array: IscsiArray) -> None:
+    writes: list[Pdu] = []
+
+    def send_first_write_with_its_abort(pdu: Pdu) -> list[Pdu]:
+        if isinstance(pdu, ScsiCommandPdu) and pdu.write:
+            writes.append(pdu)
+            return [pdu] if len(writes) > 1 else []
+        return [*writes, pdu] if len(writes) == 1 else [pdu]
+
+    disk = iscsi_array.device(retry_unit_attention=True, rewrite=send_first_write_with_its_abort)
+    iscsi_array.unit_attention("capacity data has changed")
+    iscsi_array.hold(on="write")
+    iscsi_array.delay(0.2, on="ABORT TASK")
+    assert disk.submit("WRITE(10)", write=BLOCK).cancel()
+    iscsi_array.heal()
+    assert len(writes) == 2 and disk.read(0) == bytes(512)
 
 
 def test_refused_abort_leaves_the_command_pending(iscsi_array: IscsiArray) -> None:

@@ -213,6 +213,15 @@ def test_flush_without_good_status_guarantees_nothing(iscsi_array, disk, fault):
     assert "c." in list_states(log, 2)
 
 
+def test_fua_write_without_status_guarantees_nothing(iscsi_array, disk):
+    iscsi_array.fault("lose-reply", on="write", lba=1)
+    with iscsi_array.record_writes() as log:
+        with pytest.raises(CommandTimeout):
+            disk.send("WRITE(10)", lba=1, write=b"d" * 512, fua=True, timeout=0.5)
+        write(disk, 0, "c")
+    assert "c." in list_states(log, 2)
+
+
 def test_flush_covers_only_its_own_lun_also_after_an_extended_copy(iscsi_array_factory):
     array = iscsi_array_factory(["1M", "1M,lun=3"])
     source, destination = array.device(), array.device(3)

@@ -330,6 +330,17 @@ def test_lu_reset_is_sent_as_an_immediate_request_and_completes(bench: Bench) ->
     ]
 
 
+def test_lu_reset_ends_only_the_commands_of_its_lun(bench: Bench) -> None:
+    other = bench.command()
+    aborted = bench.session.submit_command(5, TEST_UNIT_READY, b"", 0, 10)
+    reset = bench.session.task_management(TaskFunction.LOGICAL_UNIT_RESET, 5, RESERVED_TAG, 10)
+    failed, completed = bench.receive(TaskManagementResponsePdu(itt=reset, stat_sn=2, max_cmd_sn=32))
+    assert isinstance(failed, Failed) and (failed.itt, completed) == (aborted, Completed(reset, 0))
+
+    (result,) = bench.receive(good(other, 3))
+    assert isinstance(result, Completed) and result.itt == other
+
+
 # ---- other PDUs of the full feature phase
 
 
