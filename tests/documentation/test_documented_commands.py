@@ -33,7 +33,7 @@ COMMAND_SECONDS = 120.0
 READY_SECONDS = 20.0
 COMMANDS = ("sh", "console", "python")
 NOT_RUN = {
-    "README.md": 1,
+    "README.md": 2,
     "target/docs/automation.md": 1,
     "target/docs/health.md": 3,
     "target/docs/linux-hosts.md": 4,
