@@ -3,7 +3,7 @@
 #
 # Expected: the same result as with --low, which only selects another way to send the command. Observed: "Test unit
 # ready: bad pass-through setup" and status 0, even for /dev/null; --low fails with status 75, as 1.46 does either way.
-# A script that polls a LU or clears a unit attention with sg_turs therefore does neither. Workaround: --low.
+# A script that polls a LU or clears a unit attention with sg_turs therefore does neither. Workaround: sg_raw.
 #
 # Needs Debian on amd64 and its package mirror. Installs no package.
 set -euo pipefail
