@@ -20,8 +20,8 @@ _TRANSIENT_KINDS = frozenset(
         Kind.QUORUM_BLOCKED,
     }
 )
-_START_KINDS = _TRANSIENT_KINDS | {Kind.LINK_DOWN, Kind.NOT_SERVED, Kind.SUSPENDED}
-"""The findings of a normal start. A restarted array delays its link, so the peer need not be missing."""
+_START_KINDS = _TRANSIENT_KINDS | {Kind.NOT_SERVED, Kind.SUSPENDED}
+"""The findings of a normal start, once the link is up."""
 _STARTING = "starting"
 _CATEGORY = "health"
 _LOG_LEVELS = {Level.HEALTHY: logging.INFO, Level.AT_RISK: logging.WARNING, Level.NO_SERVICE: logging.ERROR}
@@ -69,7 +69,10 @@ class HealthEvents:
             return 0.0
         if is_peer_new and _has_only_risks(health, {Kind.LINK_DOWN}):  # the new site starts after its join
             return RECONNECT_GRACE_SECONDS
-        if self._title == _STARTING and _has_only_problems(health, _START_KINDS):
+
+        # A restarted array delays its link. Until then, it also misses its peer's facts, and perhaps its hosts.
+        is_link_down = any(each.kind is Kind.LINK_DOWN for each in health.findings)
+        if self._title == _STARTING and (is_link_down or _has_only_problems(health, _START_KINDS)):
             return TRANSIENT_SECONDS
         return TRANSIENT_SECONDS if _has_only_risks(health, _TRANSIENT_KINDS) else 0.0
 

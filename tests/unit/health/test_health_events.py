@@ -42,9 +42,9 @@ def test_volume_command_causes_an_event_only_if_it_is_stuck(samples, changes):
 @pytest.mark.parametrize(
     ("samples", "changes"),
     [
-        ([WAITING, [Kind.COPYING], []], []),
+        ([[*WAITING, Kind.WITNESS_UNUSABLE], WAITING, [Kind.COPYING], []], []),
         ([WAITING] * TOO_LONG + [[]], ["starting -> AT RISK", "AT RISK -> HEALTHY"]),
-        ([[Kind.LINK_DOWN, Kind.DISK_FAILED]], ["starting -> AT RISK"]),
+        ([[Kind.DISK_FAILED]], ["starting -> AT RISK"]),
     ],
     ids=["normal return", "missing peer", "failure"],
 )
