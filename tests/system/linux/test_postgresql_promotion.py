@@ -17,10 +17,8 @@ from typing import Any
 import pytest
 
 from target.testing.harness.waiting import wait_until
-from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import GUEST_PACKAGES, GuestFiles, guest_files
 from tests.system.linux.guide_machines import ArrayMachine, GuideMachines, HostMachine
-from tests.system.linux.network import Network
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
@@ -190,13 +188,14 @@ async def recover_database(host: HostMachine) -> int:
 
 
 async def test_restored_and_promoted_database_is_intact_and_lacks_at_most_an_interval_and_a_transfer(
-    guest: Guest, second_guest: Guest, network: Network, linux_directory: Path
+    linux_files: GuestFiles, linux_directory: Path
 ) -> None:
-    host = HostMachine(guest, linux_directory)
-    successor = HostMachine(second_guest, linux_directory)
+    (directory := linux_directory / "postgresql").mkdir()
     async with AsyncExitStack() as stack:
-        machines = GuideMachines(linux_directory, stack)
-        await machines.use_network(network, _ADDRESSES)
+        machines = GuideMachines(directory, stack)
+        await machines.start_network(_ADDRESSES)
+        host = await machines.boot_host(1, "host", linux_files)
+        successor = await machines.boot_host(2, "successor", linux_files)
         token = await machines.start_witness()
         berlin, paris, oslo = machines.arrays.values()
         await set_up_sites(berlin, paris, token)
@@ -208,7 +207,7 @@ async def test_restored_and_promoted_database_is_intact_and_lacks_at_most_an_int
         await run(host, _START_BENCHMARK + _START_LOAD)
         await (timeline := Timeline(host, oslo)).wait_for_worst_moment()
         destroyed_at = time.time()
-        await asyncio.gather(berlin.destroy(), paris.destroy(), guest.kill(), machines.witness.kill())
+        await asyncio.gather(berlin.destroy(), paris.destroy(), host.guest.kill(), machines.witness.kill())
         timeline.update()
 
         point = (await query(oslo, "backup promote shop"))["point"]
