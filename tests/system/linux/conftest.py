@@ -1,18 +1,20 @@
-"""Fixtures for Linux guests, their network and a shared array. They require root."""
+"""A ``linux_host`` and an array that the tests share, and the files of the guests of the guides."""
 
 import os
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 import pytest_asyncio
 
-from target.testing.harness.processes import ProcessFailed
-from tests.system.linux.guest import Guest
+from target.testing.linux.host import LinuxHost
+from target.testing.linux.network import LinuxNetwork
 from tests.system.linux.guest_files import GuestFiles, GuestFilesMissing, guest_files
-from tests.system.linux.linux_array import LinuxArray
-from tests.system.linux.network import Network
+from tests.system.linux.linux_array import TARGET, LinuxArray
+from tests.system.linux.linux_pair import LinuxPair
+from tests.system.linux.shell import PACKAGES, Shell
 
 _TOOLS = ("apt-get", "dpkg", "unshare", "nsenter", "taskset", "ip", "ss")
 
@@ -41,51 +43,43 @@ def linux_directory(linux_files: GuestFiles) -> Iterator[Path]:
         yield Path(directory)
 
 
-@pytest_asyncio.fixture(scope="session", loop_scope="session")
-async def network(linux_directory: Path) -> AsyncIterator[Network]:
-    try:
-        network = await Network.start(linux_directory)
-    except ProcessFailed as error:
-        pytest.fail(f"no network for the guest: {error}", pytrace=False)
-    yield network
-    await network.stop()
+@pytest.fixture(scope="session")
+def shared_host() -> Iterator[LinuxHost]:
+    with LinuxNetwork() as network:
+        yield network.add_host(packages=PACKAGES)
 
 
-async def _boot(number: int, files: GuestFiles, network: Network, directory: Path) -> Guest:
-    try:
-        return await Guest.boot(number, files, network, directory)
-    except ProcessFailed as error:
-        pytest.fail(str(error), pytrace=False)
+@pytest.fixture
+def shell(shared_host: LinuxHost) -> Iterator[Shell]:
+    with closing(Shell(shared_host)) as shell:
+        yield shell
 
 
-@pytest_asyncio.fixture(scope="session", loop_scope="session")
-async def guest(linux_files: GuestFiles, linux_directory: Path, network: Network) -> AsyncIterator[Guest]:
-    """The first guest: a Linux machine with open-iscsi."""
-    guest = await _boot(1, linux_files, network, linux_directory)
-    yield guest
-    await guest.power_off()
+@pytest.fixture
+def new_shell(linux_host) -> Callable[[], Shell]:
+    """A function that boots another host, for a test that would leave its traces in the shared one."""
+    return lambda: Shell(linux_host(packages=PACKAGES))
 
 
-@pytest_asyncio.fixture(scope="session", loop_scope="session")
-async def second_guest(linux_files: GuestFiles, linux_directory: Path, network: Network) -> AsyncIterator[Guest]:
-    guest = await _boot(2, linux_files, network, linux_directory)
-    yield guest
-    await guest.power_off()
+@pytest_asyncio.fixture(loop_scope="session")
+async def pair(tmp_path: Path) -> AsyncIterator[LinuxPair]:
+    async with LinuxPair(tmp_path) as pair:
+        yield pair
 
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
-async def one_array(linux_directory: Path, network: Network) -> AsyncIterator[LinuxArray]:
-    directory = linux_directory / "array"
-    directory.mkdir()
-    array = await LinuxArray(network, directory).start()
+async def one_array(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LinuxArray]:
+    array = await LinuxArray(tmp_path_factory.mktemp("array")).start()
     yield array
     await array.stop()
     assert "Traceback" not in array.log, array.log
 
 
 @pytest_asyncio.fixture(loop_scope="session")
-async def array(request: pytest.FixtureRequest, one_array: LinuxArray) -> AsyncIterator[LinuxArray]:
-    """The shared array. It is reset after a failed test, so that the failure does not cascade."""
+async def array(request: pytest.FixtureRequest, one_array: LinuxArray, shell: Shell) -> AsyncIterator[LinuxArray]:
+    """The shared array, as the target of ``shell``. It is reset after a failed test, which could affect others."""
+    shell.use(one_array.portals[1], TARGET, "_2")
+    shell.use(one_array.portals[0], TARGET)
     failed_before = request.session.testsfailed
     yield one_array
     if request.session.testsfailed != failed_before:

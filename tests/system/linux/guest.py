@@ -67,7 +67,7 @@ class Step:
         raise StepFailed(self._report(f"ended before it announced {word!r}"))
 
     async def tell(self, *arguments: str) -> None:
-        """Send a message to the script, which polls for it with ``told`` and reads it with ``hear_order``."""
+        """Send a message to the script, which reads it with ``hear_order``."""
         await self.guest.send("tell", str(self.number), *arguments)
 
     async def ended(self, within: float = STEP_SECONDS) -> str:

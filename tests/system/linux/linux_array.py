@@ -1,19 +1,18 @@
-"""The array under test for Linux guests, run in their network namespace from a configuration file."""
+"""The array under test for Linux hosts, run from a configuration file."""
 
 import mmap
 import os
 import signal
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from target.testing.harness.arrays import ArrayProgram
+from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.config_sections import section
-from tests.system.linux.network import HOST_ADDRESS, Network
 
 TARGET = "iqn.2026-11.org.pairvol:linux"
-PORTAL = f"{HOST_ADDRESS}:3260"
-SECOND_PORTAL = f"{HOST_ADDRESS}:3270"
 HOST_SECRET = "a-secret-of-16-b"
 ARRAY_SECRET = "another-secret-1"
 
@@ -26,32 +25,35 @@ SMALL_BYTES = 64 << 20
 """Initial size of the volume "growing"."""
 
 
-def _configuration(directory: Path, growing_bytes: int) -> str:
+def _configuration(directory: Path, portals: list[str], growing_bytes: int) -> str:
     example = "iqn.2026-11.org.example"
     chap = {"chap_user": "host", "chap_secret_file": directory / "host-secret"}
     mutual = {"mutual_user": "array", "mutual_secret_file": directory / "array-secret"}
+    # The hosts arrive from a loopback address. This is the default for hosts on other machines.
+    volume = partial(section, "[[volumes]]", write_cache="off")
     sections = [
-        section("[array]", iqn=TARGET, serial="30097", state_dir=directory, portals=[PORTAL]),
-        section("[[portal_groups]]", tag=2, portals=[SECOND_PORTAL], alua="active/non-optimized"),
+        section("[array]", iqn=TARGET, serial="30097", state_dir=directory, portals=portals[:1]),
+        section("[[portal_groups]]", tag=2, portals=portals[1:], alua="active/non-optimized"),
         section("[[access]]", initiator=f"{example}:chap", **chap),
         section("[[access]]", initiator=f"{example}:mutual", **chap, **mutual),
         section("[[access]]", initiator=f"{example}:masked", luns=[BLOCKS_4096], read_only=True),
-        section("[[access]]", initiator=f"{example}:stranger", addresses=["192.0.2.0/24"]),  # not the guests' network
+        section("[[access]]", initiator=f"{example}:stranger", addresses=["192.0.2.0/24"]),
         section("[[access]]", initiator=f"{example}:[!s]*"),  # all other initiators except "stranger"
         section("[[access]]", initiator="iqn.2026-11.org.pairvol:*.pairvol-shim"),  # the shim's control session
-        section("[[volumes]]", name="data", lun=DATA, size="512MiB", file="data.img"),
-        section("[[volumes]]", name="blocks4096", lun=BLOCKS_4096, size="64MiB", file="blocks4096.img", block=4096),
-        section("[[volumes]]", name="growing", lun=GROWING, size=f"{growing_bytes}B", file="growing.img"),
+        volume(name="data", lun=DATA, size="512MiB", file="data.img"),
+        volume(name="blocks4096", lun=BLOCKS_4096, size="64MiB", file="blocks4096.img", block=4096),
+        volume(name="growing", lun=GROWING, size=f"{growing_bytes}B", file="growing.img"),
     ]
     return "".join(sections)
 
 
 class LinuxArray(ArrayProgram):
-    """The array in the guests' network. It can be killed and restarted with the same files and ports."""
+    """An array with two ``portals``, each in its own group. A restart keeps its files and ports."""
 
-    def __init__(self, network: Network, directory: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self._config = directory / "array.toml"
-        super().__init__(directory, "--config", str(self._config), name="array", wrapper=network.inside())
+        super().__init__(directory, "--config", str(self._config), name="array")
+        self.portals = [f"127.0.0.1:{free_port()}" for _ in range(2)]
         for name, secret in (("host-secret", HOST_SECRET), ("array-secret", ARRAY_SECRET)):
             path = directory / name
             path.touch(0o600)
@@ -59,7 +61,7 @@ class LinuxArray(ArrayProgram):
         self.configure(SMALL_BYTES)
 
     def configure(self, growing_bytes: int) -> None:
-        self._config.write_text(_configuration(self.directory, growing_bytes))
+        self._config.write_text(_configuration(self.directory, self.portals, growing_bytes))
 
     def grow_to(self, size_bytes: int) -> None:
         """Enlarge the volume "growing" by a configuration reload."""

@@ -23,3 +23,10 @@ LOGINS = {
     "mutual CHAP": ("mutual", MUTUAL),
     "mutual CHAP and both digests": ("mutual", (*MUTUAL, HEADER, DATA_DIGEST)),
 }
+
+
+def describe_login(how: str) -> dict[str, object]:
+    """Return the variables of ``steps/login.sh`` for a key of ``LOGINS``."""
+    initiator, settings = LOGINS[how]
+    digests = {"HEADER_DIGEST": int(HEADER in settings), "DATA_DIGEST": int(DATA_DIGEST in settings)}
+    return {"INITIATOR": initiator, "SETTINGS": " ".join(settings), **digests}

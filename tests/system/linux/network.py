@@ -4,13 +4,10 @@ The namespace is anonymous. It is held by a child process that exits with this p
 """
 
 import asyncio
-import ctypes
 import os
 import sys
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 from target.testing.harness.processes import ROOT, ChildProcess
 
@@ -19,9 +16,6 @@ HOST_ADDRESS = "10.99.0.1"
 GUESTS = (1, 2, 3)
 _SETUP_SECONDS = 30.0
 _COMMAND_SECONDS = 60.0
-_CLONE_NEWNET = 0x40000000
-
-T = TypeVar("T")
 
 
 class Namespace:
@@ -51,18 +45,6 @@ class Namespace:
     def inside(self, *command: str) -> list[str]:
         """Wrap a command to run in this namespace. nsenter execs the command, so the PID is the command's."""
         return ["nsenter", f"--net=/proc/{self._holder.pid}/ns/net", "--", *command]
-
-    def call(self, function: Callable[[], T]) -> T:
-        """Call ``function`` in a temporary thread in this namespace. Threads that it starts stay in the namespace."""
-
-        def enter_and_call() -> T:
-            with Path(f"/proc/{self._holder.pid}/ns/net").open() as namespace:
-                if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), _CLONE_NEWNET):  # os.setns needs 3.12
-                    raise OSError(ctypes.get_errno(), "setns failed")
-            return function()
-
-        with ThreadPoolExecutor(1) as thread:
-            return thread.submit(enter_and_call).result()
 
     async def run(self, *command: str, status: int = 0) -> str:
         """Run a command in the namespace from the project root, assert its exit status, and return its output."""
@@ -106,11 +88,6 @@ class Network(Namespace):
 
     async def plug_cable(self, guest: int) -> None:
         await self.run("ip", "link", "set", tap(guest), "master", "br0")
-
-    async def reset_connections(self, guest: int) -> None:
-        """Reset the guest's TCP connections from the array's end, like a firewall that has lost its state."""
-        killed = await self.run("ss", "-H", "-t", "-K", "state", "established", "dst", guest_address(guest))
-        assert guest_address(guest) in killed, "no connection was there to be torn down, or this kernel cannot do it"
 
 
 def tap(guest: int) -> str:

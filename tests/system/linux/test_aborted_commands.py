@@ -1,28 +1,35 @@
 """The reaction of Linux to commands that another host aborts."""
 
-import asyncio
-
 import pytest
 
 from pairvol.testing import start_array
-from tests.system.linux.guest import Guest
-from tests.system.linux.network import HOST_ADDRESS, Network
+from tests.system.linux.shell import Shell
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+pytestmark = pytest.mark.slow
 
 
-async def test_aborted_commands_are_retried_without_error_recovery(guest: Guest, network: Network) -> None:
+def test_aborted_commands_are_retried_without_error_recovery(shell: Shell) -> None:
     """another host's LUN reset and PREEMPT AND ABORT: Linux retries, and does not wait for its timeout"""
-    with network.call(lambda: start_array("8MiB", address=HOST_ADDRESS)) as array:
-        step = await guest.start("aborted_commands.sh", {"PORTAL": array.address, "TARGET": array.iqn})
+    with start_array("8MiB") as array:
+        shell.use(array.address, array.iqn)
+        shell("login one; login two")
+        shell.variables |= {"first": shell("disk_of one 0").strip(), "second": shell("disk_of two 0").strip()}
+        shell("sg_persist --out --register --param-sark=0xaaa $first")
+        shell("sg_persist --out --register --param-sark=0xbbb $second")
+        shell("sg_persist --out --reserve --param-rk=0xbbb --prout-type=5 $second")
 
-        for _ in range(2):
-            await step.announces("ready")
+        def abort_write(command):
             held = array.hold(on="write", times=1)
-            await step.tell("write")
-            await asyncio.to_thread(held.wait, timeout=60)
-            await step.tell("abort")
-        await step.ended()
+            write = shell.start("write_block $first && echo written || echo failed")
+            held.wait(timeout=60)
+            shell(command)
+            return write.result().strip()
+
+        assert abort_write("sg_reset --device --no-esc $(sg_of $second)") == "written"
+        shell("until_true test_unit_ready $second")
+        fence = "sg_persist --out --preempt-abort --param-rk=0xbbb --param-sark=0xaaa --prout-type=5 $second"
+        assert abort_write(fence) == "failed"
+        shell("logout one; logout two")
 
         writes = [each.status.name for each in array.commands if each.name.startswith("WRITE")]
         attempts = [status for status in writes if status != "CHECK_CONDITION"]  # without the unit attentions

@@ -12,12 +12,11 @@ import pytest
 from pairvol.testing import IscsiArray, start_array
 from target.testing.harness.waiting import wait_until
 from tests.support.client_tools import run_tool
-from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import apt_of, unpack
 from tests.system.linux.linux_array import ARRAY_SECRET, HOST_SECRET
-from tests.system.linux.logins import DATA_DIGEST, HEADER, MUTUAL
-from tests.system.linux.network import HOST_ADDRESS, Network
+from tests.system.linux.logins import describe_login
 from tests.system.linux.ovmf_variables import MAC_ADDRESS, add_iscsi_attempt
+from tests.system.linux.shell import Shell
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
@@ -54,26 +53,23 @@ async def ping_after_login(array: IscsiArray) -> None:
     await asyncio.to_thread(array.ping, 3)
 
 
-async def test_open_iscsi_workloads(guest: Guest, network: Network) -> None:
+async def test_open_iscsi_workloads(shell: Shell) -> None:
     """file systems, fio, provisioning, RESERVE and resets under the initiator checks"""
-    with network.call(
-        lambda: start_array(["512M", "64M,block=4096"], address=HOST_ADDRESS, login=SMALL_BURSTS)
-    ) as array:
-        where = {"TARGET": array.iqn, "PORTAL": array.address, "MARKER": "a marker", "MEBIBYTES": "16"}
-        await guest.run("discovery.sh", {**where, "FOUND": f"{array.address},1 {array.iqn}"})
+    with start_array(["512M", "64M,block=4096"], login=SMALL_BURSTS) as array:
+        shell.use(array.address, array.iqn)
+        assert shell(". discovery.sh") == f"{array.address},1 {array.iqn}\n"
         for step in ("filesystem_write", "filesystem_verify", "scan_one"):
-            await guest.run(f"{step}.sh", {**where, "LUN": 1})
+            shell(f". {step}.sh", LUN=1, MARKER="a marker")
         for step in ("fio", "fill", "discard", "provisioning", "reset"):
-            await guest.run(f"{step}.sh", {**where, "LUN": 0, "SETTINGS": ""})
+            shell(f". {step}.sh", LUN=0, SETTINGS="", MEBIBYTES=16)
         assert summarize(array) == {"unused-field LUN", "cdb-reserved byte"}
 
 
-async def test_open_iscsi_with_chap_and_digests(guest: Guest, network: Network) -> None:
+async def test_open_iscsi_with_chap_and_digests(shell: Shell) -> None:
     """mutual CHAP and digests under the initiator checks"""
-    with network.call(lambda: start_array(address=HOST_ADDRESS, chap=CHAP)) as array:
-        login = {"INITIATOR": "mutual", "SETTINGS": " ".join((*MUTUAL, HEADER, DATA_DIGEST))}
-        where = {"TARGET": array.iqn, "PORTAL": array.address}
-        await guest.run("login.sh", {**where, **login, "HEADER_DIGEST": 1, "DATA_DIGEST": 1})
+    with start_array(chap=CHAP) as array:
+        shell.use(array.address, array.iqn)
+        shell(". login.sh", **describe_login("mutual CHAP and both digests"))
         assert summarize(array) == set()
 
 

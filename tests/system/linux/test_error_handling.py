@@ -4,17 +4,19 @@
 """
 
 import json
-from collections.abc import AsyncIterator, Iterator
+import sys
+from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import pytest
-import pytest_asyncio
 
 from pairvol.testing import IscsiArray, RequestRecord, ScsiStatus, start_array
-from tests.system.linux.guest import Guest, Step
-from tests.system.linux.network import HOST_ADDRESS, Network
+from target.testing.linux.host import LinuxHost
+from tests.system.linux.shell import Shell
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+pytestmark = pytest.mark.slow
 
 BAD_LBA = 0x1234
 """The first of the ten blocks on which scsi_debug reports medium errors."""
@@ -25,16 +27,23 @@ SHORT_TIMEOUT_SECONDS = 1
 DEFAULT_TIMEOUT_SECONDS = 30
 DID_TIME_OUT = 3
 DID_ABORT = 5
+_RESET_SCSI_DEBUG = """
+echo 0 | tee $driver/every_nth >$driver/virtual_gb
+echo 0x8 >$driver/opts
+dd if=$scsi_debug of=/dev/null count=1 iflag=direct
+echo 0 >$driver/opts
+"""
+"""A changed parameter can cause a unit attention, and every_nth can leave an error pending for the next option that
+uses it. One read with the option "recovered error" consumes both."""
 
 Result = dict[str, object]
 """The result of one read; see ``read_probe.py``."""
 
 
 @pytest.fixture(scope="module")
-def running_array(network: Network) -> Iterator[IscsiArray]:
-    array = network.call(lambda: start_array("8MiB", address=HOST_ADDRESS))
-    yield array
-    array.close()
+def running_array() -> Iterator[IscsiArray]:
+    with start_array("8MiB") as array:
+        yield array
 
 
 @pytest.fixture
@@ -43,22 +52,31 @@ def array(running_array: IscsiArray) -> Iterator[IscsiArray]:
     running_array.heal()
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def probe(guest: Guest, running_array: IscsiArray) -> AsyncIterator[Step]:
-    """A step that has logged in to the array and loaded scsi_debug, and reads from either disk on request."""
-    step = await guest.start(
-        "read_probe.sh", {"PORTAL": running_array.address, "TARGET": running_array.iqn, "LBA": LBA}
-    )
-    await step.announces("ready")
-    yield step
-    await step.tell("end")
-    await step.ended()
+@pytest.fixture(scope="module")
+def probe(shared_host: LinuxHost, running_array: IscsiArray) -> Iterator[Shell]:
+    """A shell in which ``$pairvol`` and ``$scsi_debug`` are two disks with the same data at ``LBA``."""
+    with closing(Shell(shared_host)) as shell:
+        shell.use(running_array.address, running_array.iqn)
+        shell.variables |= {"LBA": LBA, "driver": "/sys/bus/pseudo/drivers/scsi_debug"}
+        disks = shell(". two_disks.sh").split()[-2:]
+        shell.variables |= dict(zip(("pairvol", "scsi_debug"), disks, strict=True))
+        yield shell
+        shell("modprobe -r scsi_debug; umount /sys/block/${pairvol#/dev/}/device/rescan; logout one")
 
 
-async def read(probe: Step, *arguments: object) -> Result:
-    """Send a message to ``guest/read_probe.sh``, and return the result of the last read. Earlier ones must succeed."""
-    await probe.tell(*map(str, arguments))
-    results: list[Result] = json.loads(await probe.announces("results"))
+def read(probe: Shell, name: str, method: str, count: int, timeout_seconds: int, parameters: str = "") -> Result:
+    """Run ``read_probe.py``, and return the result of the last read. Earlier ones must succeed.
+
+    The ``parameters`` of scsi_debug are set for these reads only.
+    """
+    script = [f"echo {timeout_seconds} >/sys/block/${{{name}#/dev/}}/device/timeout"]
+    script += ["echo {1} >$driver/{0}".format(*parameter.split("=")) for parameter in parameters.split()]
+    script += [f'"$PYTHON" -IS "$PROGRAM" {method} ${name} $LBA {count} </tmp/expected']
+    output = probe("\n".join(script), PYTHON=sys.executable, PROGRAM=Path(__file__).with_name("read_probe.py"))
+    if parameters:
+        probe(_RESET_SCSI_DEBUG)
+
+    results: list[Result] = json.loads(output)
     assert all(each in (read_ok(1), sg_io()) for each in results[:-1]), results
     return results[-1]
 
@@ -118,14 +136,14 @@ LADDER = {
 
 
 @pytest.mark.parametrize("rung", LADDER)
-async def test_recovery_escalates_until_the_read_succeeds(probe: Step, array: IscsiArray, rung: str) -> None:
+def test_recovery_escalates_until_the_read_succeeds(probe: Shell, array: IscsiArray, rung: str) -> None:
     """error handling escalates to"""
     faults, recovery = LADDER[rung]
     for fault in faults:
         array.fault(fault)
     array.clear_commands()
     timeout = SHORT_TIMEOUT_SECONDS if LOST in faults else DEFAULT_TIMEOUT_SECONDS
-    result = await read(probe, "pairvol", "read", 1, timeout)
+    result = read(probe, "pairvol", "read", 1, timeout)
     assert [describe(request) for request in array.requests] == [*recovery, "READ(10): GOOD"]
     assert result == read_ok(3 if LOST in faults else 2)
 
@@ -219,12 +237,12 @@ COMPARISONS = {
 
 
 @pytest.mark.parametrize("name", COMPARISONS)
-async def test_fault_has_the_same_result_as_in_scsi_debug(probe: Step, array: IscsiArray, name: str) -> None:
+def test_fault_has_the_same_result_as_in_scsi_debug(probe: Shell, array: IscsiArray, name: str) -> None:
     """compared with scsi_debug"""
     case = COMPARISONS[name]
     from_scsi_debug = {"sg_io": case.sg_io | case.sg_io_differs, "read": case.read_differs or case.read}
     for method, from_pairvol in (("sg_io", case.sg_io), ("read", case.read)):
         reads = (method, case.reads, case.timeout_seconds)
-        assert await read(probe, "scsi_debug", *reads, case.parameters) == from_scsi_debug[method]
+        assert read(probe, "scsi_debug", *reads, case.parameters) == from_scsi_debug[method]
         with array.fault(case.fault):
-            assert await read(probe, "pairvol", *reads) == from_pairvol
+            assert read(probe, "pairvol", *reads) == from_pairvol

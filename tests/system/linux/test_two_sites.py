@@ -1,68 +1,59 @@
 """Quorum disk arbitration between two Linux guests, each with its own shim and array."""
 
-import asyncio
-from contextlib import AsyncExitStack
-from pathlib import Path
+from contextlib import ExitStack
 
 import pytest
 
-from tests.system.linux.guest import Guest, Step
-from tests.system.linux.network import Network
-from tests.system.linux.pair_in_network import PAIR, TARGETS, PairInNetwork, portal
-from tests.system.linux.shim_in_guest import SHIM_PORTAL, shim
+from tests.system.linux.linux_pair import PAIR, LinuxPair
+from tests.system.linux.shell import Shell
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 RACES = 20
+RESERVE, RELEASE = "16", "17"
+GOOD, CONFLICT = 0, 24
+"""Exit statuses of sg_raw."""
+SEND = """
+for _ in 1 2 3 4 5; do
+    status=0
+    sg_raw $disk $CODE 00 00 00 00 00 >&2 || status=$?
+    [ $status = 6 ] || break # a unit attention
+done
+echo $status
+"""
 
 
-async def race(pair: PairInNetwork, hosts: list[Step]) -> None:
-    """Send RESERVE from both hosts at once, check that exactly one wins, and re-arm the pair."""
-    await asyncio.gather(*(host.tell("reserve") for host in hosts))
-    answers = await asyncio.gather(*(host.announces("answer") for host in hosts))
-    assert sorted(answers) == ["CONFLICT", "GOOD"], f"{answers}\n{pair.logs()}"
-    winner = answers.index("GOOD")
-    # The owner's RELEASE re-arms the pair, in COPY as well as in PAIR.
-    await hosts[winner].tell("release")
-    assert await hosts[winner].announces("answer") == "GOOD"
-    await pair.both_wait("armed")
-
-
-async def arm(pair: PairInNetwork) -> None:
-    """Start the arrays, then create and split the quorum pair, so that the first RESERVE wins."""
-    await pair.start()
+async def arm(pair: LinuxPair) -> None:
+    """Create and split the quorum pair, so that the first RESERVE wins."""
     await pair.cli(0, "cci", "paircreate", PAIR)
     await pair.both_wait("in-sync")
     await pair.cli(0, "cci", "pairsplit", PAIR)
 
 
-async def test_reserve_race_has_exactly_one_winner(
-    guest: Guest, second_guest: Guest, network: Network, linux_directory: Path
-) -> None:
+async def test_reserve_race_has_exactly_one_winner(pair: LinuxPair, shell: Shell, new_shell) -> None:
     """RESERVE by two guests through two shims to two arrays, 20 times: one GOOD, one RESERVATION CONFLICT"""
-    pair = PairInNetwork(network, linux_directory / "pair")
-    async with AsyncExitStack() as cleanup:
-        cleanup.push_async_callback(pair.stop)
-        await arm(pair)
-        hosts = []
-        for site, machine in enumerate((guest, second_guest)):
-            await cleanup.enter_async_context(shim(machine, portal(site)))
-            hosts.append(await machine.start("races.sh", {"TARGET": TARGETS[site], "PORTAL": SHIM_PORTAL}))
-        for host in hosts:
-            await host.announces("ready")
+    await arm(pair)
+    hosts = shell, new_shell()
+    with ExitStack() as stack:
+        for site, host in enumerate(hosts):
+            pair.offer(host, site)
+            stack.enter_context(host.shim())
+            host.variables["disk"] = host("login plain >&2; disk_of plain 0").strip()
+
         for _ in range(RACES):
-            await race(pair, hosts)
+            commands = [host.start(SEND, CODE=RESERVE) for host in hosts]
+            answers = [int(command.result()) for command in commands]
+            assert sorted(answers) == [GOOD, CONFLICT]
+            # The owner's RELEASE re-arms the pair, in COPY as well as in PAIR.
+            assert int(hosts[answers.index(GOOD)](SEND, CODE=RELEASE)) == GOOD
+            await pair.both_wait("armed")
         for host in hosts:
-            await host.tell("end")
-            await host.ended()
+            host("logout plain")
 
 
-async def test_owner_keeps_quorum_disk_after_a_new_login(guest: Guest, network: Network, linux_directory: Path) -> None:
+async def test_owner_keeps_quorum_disk_after_a_new_login(pair: LinuxPair, shell: Shell) -> None:
     """the quorum disk's owner logs out and in with a new ISID, and remains the owner"""
-    pair = PairInNetwork(network, linux_directory / "owner")
-    try:
-        await arm(pair)
-        async with shim(guest, portal(0)):
-            await guest.run("owner_returns.sh", {"TARGET": TARGETS[0], "PORTAL": SHIM_PORTAL})
-    finally:
-        await pair.stop()
+    await arm(pair)
+    pair.offer(shell, 0)
+    with shell.shim():
+        shell(". owner_returns.sh")
