@@ -93,7 +93,8 @@ async def attach(host: HostMachine, site: ArrayMachine, *, should_format: bool) 
     """Start ``host``, mount both volumes of ``site`` there, and return their WWIDs."""
     await host.start(name_initiator(host))
     host_add = f"pairvol host add {name_initiator(host)} --volume data --volume log"
-    await run(host, await run(site, f"{host_add} --script"))
+    status, output = await host.run_setup(await run(site, f"{host_add} --script"))
+    assert status == 0, output
     return await mount(host, site, should_format=should_format)
 
 

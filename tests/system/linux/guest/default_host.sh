@@ -12,5 +12,11 @@ multipathd -d -v2 &
 is_multipathd_idle() { multipathd show daemon | grep -q idle; }
 until_true is_multipathd_idle
 
+# Run the script of `pairvol host add`, with this shell's functions. It is written for sh, which has no pipefail.
+run_setup() (
+    set +o pipefail
+    . /share/setup.sh
+)
+
 # Run the command that the harness has written, and report its exit status.
 run_command() { bash -euo pipefail /share/command.sh >/share/output 2>&1 && announce done 0 || announce done $?; }

@@ -1,7 +1,7 @@
 # A cluster node that logs in with the script of `pairvol host add`, registers on both paths, and appends
 # numbered records to ext4 on its own half of the disk. It then runs /share/command.sh whenever the harness asks for it.
 . "$PAIRVOL_GUEST/default_host.sh"
-. /share/setup.sh
+run_setup
 
 paths() { multipathd show paths format '%d %w %t %T' | awk -v wwid="$WWID" '$2 == wwid && $3 $4 == "activeready" { print "/dev/" $1 }'; }
 all_paths() { multipathd show paths format '%d %w' | awk -v wwid="$WWID" '$2 == wwid { print "/dev/" $1 }'; }

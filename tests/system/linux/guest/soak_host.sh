@@ -15,7 +15,7 @@ pairvol() {
     done >/dev/null 2>&1 &
     until_true grep -q ':0CBD 00000000:0000 0A' /proc/net/tcp # listening on port 3261
 }
-. /share/setup.sh
+run_setup
 
 for volume in $VOLUMES; do
     until_true test -e "/dev/mapper/${volume#*=}"
