@@ -4,10 +4,13 @@ The namespace is anonymous. It is held by a child process that exits with this p
 """
 
 import asyncio
+import ctypes
 import os
 import sys
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Self
+from typing import Self, TypeVar
 
 from target.testing.harness.processes import ROOT, ChildProcess
 
@@ -16,6 +19,9 @@ HOST_ADDRESS = "10.99.0.1"
 GUESTS = (1, 2, 3)
 _SETUP_SECONDS = 30.0
 _COMMAND_SECONDS = 60.0
+_CLONE_NEWNET = 0x40000000
+
+T = TypeVar("T")
 
 
 class Namespace:
@@ -45,6 +51,18 @@ class Namespace:
     def inside(self, *command: str) -> list[str]:
         """Wrap a command to run in this namespace. nsenter execs the command, so the PID is the command's."""
         return ["nsenter", f"--net=/proc/{self._holder.pid}/ns/net", "--", *command]
+
+    def call(self, function: Callable[[], T]) -> T:
+        """Call ``function`` in a temporary thread in this namespace. Threads that it starts stay in the namespace."""
+
+        def enter_and_call() -> T:
+            with Path(f"/proc/{self._holder.pid}/ns/net").open() as namespace:
+                if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), _CLONE_NEWNET):  # os.setns needs 3.12
+                    raise OSError(ctypes.get_errno(), "setns failed")
+            return function()
+
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(enter_and_call).result()
 
     async def run(self, *command: str, status: int = 0) -> str:
         """Run a command in the namespace from the project root, assert its exit status, and return its output."""

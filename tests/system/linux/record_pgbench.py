@@ -5,6 +5,8 @@ It is no test, but uses pytest's fixtures. This command replaces the files in ``
 """
 
 import asyncio
+import socket
+from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from importlib.metadata import version
 from pathlib import Path
@@ -16,29 +18,45 @@ from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.processes import running
 from target.testing.harness.waiting import wait_until
 from tests.support.recording_relay import RecordingRelay
-from tests.system.linux.shell import Shell
+from tests.system.linux.guest import Guest
+from tests.system.linux.guest_files import GUEST_PACKAGES, GuestFiles, guest_files
+from tests.system.linux.network import HOST_ADDRESS, Network
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 _COMMANDS = 1500
 _RESPONSE_DELAY_SECONDS = 0.004
 """Without a delay, the disk is so much faster than the guest's processor that clients rarely share a commit."""
 
 
-@pytest.mark.parametrize("clients", [1, 8])
-async def record_trace(clients: int, linux_host, tmp_path: Path) -> None:
-    shell = Shell(linux_host(packages=["postgresql"], memory="896M"))
+@pytest.fixture(scope="session")
+def linux_files(require_root: None) -> Iterator[GuestFiles]:
+    with guest_files((*GUEST_PACKAGES, "postgresql"), "postgresql-guest") as files:
+        yield files
+
+
+@pytest.mark.parametrize(("guest_number", "clients"), [(1, 1), (2, 8)])
+async def record_trace(
+    guest_number: int, clients: int, linux_files: GuestFiles, linux_directory: Path, tmp_path: Path
+) -> None:
     async with AsyncExitStack() as stack:
+        network = await Network.start(tmp_path)
+        stack.push_async_callback(network.stop)
         options = "--portal=127.0.0.1:0", f"--volume=2G,file={tmp_path / 'data.vol'}"
         array = await stack.enter_async_context(running(ArrayProgram(tmp_path, *options, name="array")))
         relay = RecordingRelay(array.address, _RESPONSE_DELAY_SECONDS)
-        server = await stack.enter_async_context(await asyncio.start_server(relay.serve, "127.0.0.1", 0))
-        stack.callback(shell.host.power_off)
+        listener = network.call(lambda: socket.create_server((HOST_ADDRESS, 0)))
+        await stack.enter_async_context(await asyncio.start_server(relay.serve, sock=listener))
+        guest = await Guest.boot(guest_number, linux_files, network, linux_directory, uses_seccomp=True)
+        stack.push_async_callback(guest.power_off)
 
-        shell.use(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", array.iqn)
-        host = (await asyncio.to_thread(shell, ". pgbench.sh", CLIENTS=clients)).splitlines()[-1]
+        portal = f"{HOST_ADDRESS}:{listener.getsockname()[1]}"
+        step = await guest.start("pgbench.sh", {"TARGET": array.iqn, "PORTAL": portal, "CLIENTS": clients})
+        host = await step.announces("steady", within=600)
         relay.commands.clear()
         await wait_until(lambda: len(relay.commands) > _COMMANDS, within=120, what="the end of the recording")
+        await step.tell("stop")
+        await step.ended()
 
     header = (
         f"# pgbench --client {clients} at scale 10 with default settings, two minutes into a spread checkpoint.\n"

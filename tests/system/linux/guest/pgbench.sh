@@ -1,13 +1,15 @@
-# Run pgbench with $CLIENTS clients on a new ext4 file system, with default settings. When the database is in its
-# steady state, leave it running, and print the versions of the software and the transaction rate as the last line.
+# Run pgbench with $CLIENTS clients on a new ext4 file system, with default settings, until the harness sends a message.
+# Announces the versions of the software and the transaction rate when the database is in its steady state.
+. "$PAIRVOL_GUEST/lib.sh"
 programs=(/usr/lib/postgresql/*/bin)
 export PATH=${programs[-1]}:$PATH PGHOST=/tmp PGUSER=nobody PGDATABASE=postgres
 as_owner() { setpriv --reuid nobody --regid nogroup --clear-groups "$@"; }
 
+start_iscsid
 login database
 disk=$(disk_of database 0)
 mkfs.ext4 -q -E lazy_itable_init=0 "$disk" # otherwise the kernel zeroes the inode tables during the recording
-mount "$disk" /m
+mount --mkdir "$disk" /m
 chown nobody /m
 
 as_owner initdb --no-sync -D /m/pg
@@ -27,4 +29,6 @@ tps=$(grep -m1 '^progress: 12[0-9]' <(tail -F /tmp/progress) | cut -d' ' -f4)
 
 postgresql=$(postgres --version | cut -d' ' -f3)
 open_iscsi=$(iscsid --version | cut -d' ' -f3)
-echo "PostgreSQL $postgresql, ext4, User-Mode Linux $(uname -r), open-iscsi $open_iscsi; $tps transactions/s"
+announce steady "PostgreSQL $postgresql, ext4, User-Mode Linux $(uname -r), open-iscsi $open_iscsi; $tps transactions/s"
+hear_order
+as_owner pg_ctl -D /m/pg -m immediate stop
