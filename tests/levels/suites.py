@@ -44,11 +44,11 @@ PREFIXES = {
         f"{_FIXTURE}::test_failed_step",
         f"{_FIXTURE}::test_thawed_owner",
         f"{_FIXTURE}::test_no_fault_so_far",
-        f"{_FIXTURE}::test_silent_loss",
         f"{_FIXTURE}::test_planned_stop",
     ),
     Suite.FAULTS: (
         f"{_FIXTURE}::test_service_leaves_an_isolated_site",
+        f"{_FIXTURE}::test_silent_loss",
         f"{_CLUSTER}::test_loss_of_the_owners_site",
         f"{_CLUSTER}::test_planned_stop",
         f"{_CLUSTER}::test_queued_writes_of_a_former_owner",
