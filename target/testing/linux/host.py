@@ -2,6 +2,7 @@
 
 import io
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -32,6 +33,8 @@ _PAUSE_PER_ATTEMPT = 3
 """A wait pauses for this multiple of its command's time, which leaves the host's one processor to the awaited work."""
 _KILL_SECONDS = 5.0
 _SYNC_SECONDS = 10.0
+_JOURNAL_SECONDS = 20.0
+_READ_JOURNAL = "journalctl --output=short-unix --no-hostname --cursor-file=/run/pairvol-journal | tail -n 2000"
 _QUOTED_OUTPUT_LENGTH = 4000
 _COPY = ("cp", "-RH", "--preserve=mode,timestamps", "--")
 SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
@@ -89,6 +92,11 @@ class LinuxHost:
     def is_running(self) -> bool:
         """False after :meth:`power_off`, and after the host has halted, rebooted or crashed by itself."""
         return self._machine.is_running
+
+    @property
+    def is_frozen(self) -> bool:
+        """True from :meth:`freeze` until :meth:`thaw` or :meth:`power_off`."""
+        return self._is_frozen
 
     @overload
     def run(
@@ -278,6 +286,18 @@ class LinuxHost:
             if script := self._routes.take_updates():
                 self._execute(machine, script, cwd="/")
         return machine
+
+    def record_journal(self) -> None:
+        """Add the new lines of systemd's journal to the report's whole log, unless the host is off, frozen or hung.
+
+        :meta private:
+        """
+        if self._is_frozen or not self._machine.has_booted:
+            return
+        with suppress(TimeoutError, UserError):
+            output = _decode(self._execute(self._machine, _READ_JOURNAL, timeout=_JOURNAL_SECONDS, cwd="/")).stdout
+            for seconds, text in re.findall(r"^(\d+\.\d+) (?!kernel: )(.*)", output, re.MULTILINE):
+                self._recorder.add(text, Weight.DETAIL).time = float(seconds)
 
     def _start_machine(self) -> Machine:
         self._recorder.add("power on", Weight.ROUTINE)

@@ -108,8 +108,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
 
     result = outcome.get_result()
     if result.failed:
-        for cluster in _SHARED_CLUSTERS if _uses_shared_cluster(item) else ():
-            recording.report.watch(cluster.sites.a, cluster.sites.b)
+        _collect_from_hosts(item, recording.report)
         recording.text = recording.report.format_failure(recording.make_directory)
 
     # JUnit takes the log from the report of the teardown, so that has the section too.
@@ -292,6 +291,18 @@ def module_linux_cluster(
 
 def _uses_shared_cluster(item: pytest.Item) -> bool:
     return "module_linux_cluster" in getattr(item, "fixturenames", ())
+
+
+def _collect_from_hosts(item: pytest.Item, report: Report) -> None:
+    """Give the report of a failed test the sites of its shared clusters, and the journals of its Linux hosts."""
+    networks = [getattr(item, "funcargs", {}).get("linux_network")]
+    for cluster in _SHARED_CLUSTERS if _uses_shared_cluster(item) else ():
+        report.watch(cluster.sites.a, cluster.sites.b)
+        networks.append(cluster.network)
+
+    for network in filter(None, networks):
+        for host in network.hosts:
+            host.record_journal()
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:
