@@ -33,11 +33,6 @@ NODE_NAMES = ("node1", "node2")
 _DATA_SIZE = "1G"
 _SETUP_SECONDS = 300.0
 """The time limit of a long step of the setup. Several clusters may share one processor."""
-# Each reload of systemd and each update of the SysV links would take up to a second.
-_ENABLE_UNITS = """
-    SYSTEMCTL_SKIP_SYSV=1 systemctl enable --quiet --no-reload "$@"
-    systemctl start "$@" || { journalctl --no-pager --lines=20 "${@/#/--unit=}"; exit 1; }
-"""
 # New nodes would wait for 20 s for a DC that cannot exist yet. The setting is deleted after their first election.
 _SHORTEN_FIRST_ELECTION = """
     export CIB_file=/var/lib/pacemaker/cib/cib.xml
@@ -50,6 +45,7 @@ _ARE_BOTH_MEMBERS = "corosync-quorumtool -s | tee /dev/stderr | grep -q '^Nodes:
 _ARE_PATHS_UP = """
     [ "$(grep -hx LOGGED_IN /sys/class/iscsi_session/*/state | wc -l)" = 2 ] || { iscsiadm -m session -P 1; exit 1; }
     if dmsetup status --target multipath | grep -E ':[0-9]+ F '; then exit 1; fi"""
+_HAS_NO_RESOURCE = '! for name in quorum challenge; do crm_resource --locate -r $name; done | grep -w "$HOSTNAME"'
 _FAILED_ACTIONS = "Failed Resource Actions:"
 # The cleanup must not make Pacemaker forget a failure before it has stopped the resources. Until the cleanup, an
 # expired failure can make the scheduler plan actions that never run, so only the DC's state shows the end of the stop.
@@ -89,6 +85,9 @@ class LinuxCluster:
         stop_after: Literal["corosync"] | None = None,
     ) -> None:
         _check_arguments(files, stop_after)
+        if any(host.name in NODE_NAMES for host in network.hosts):
+            fix = "build one cluster per test, or take a second one from module_linux_cluster"
+            raise UserError(f"a cluster needs the host names {' and '.join(NODE_NAMES)}, but one is taken", fix=fix)
         self.network = network
         """The network of the nodes, to which a test can add clients."""
         self._has_quorum_disk = stop_after is None
@@ -99,6 +98,7 @@ class LinuxCluster:
         with ExitStack() as stack:
             self.nodes = tuple(network.add_host(name, packages=packages, memory=memory) for name in NODE_NAMES)
             """The hosts ``node1`` at site ``a``, and ``node2`` at site ``b``. Each has its ``site``."""
+            stack.callback(self._for_each_node, LinuxHost.power_off)
             services = self._submit(self._start_services)
 
             with _step("start the sites"):
@@ -106,7 +106,7 @@ class LinuxCluster:
                 self.sites: ArrayPair | ActiveActivePair = stack.enter_context(closing(kind(directory, sizes)))
                 """The two sites, with their link and their witness."""
             self.nodes[0].site, self.nodes[1].site = self.sites.a, self.sites.b
-            stack.callback(self._for_each_node, LinuxHost.power_off)
+            stack.callback(self._for_each_node, LinuxHost.power_off)  # also before the sites stop
 
             self._set_up(services, None if files is None else str(files))
             self._exit_stack = stack.pop_all()
@@ -147,7 +147,7 @@ class LinuxCluster:
         """
         if not self._has_pacemaker:
             raise UserError("Pacemaker does not run in this cluster", fix="call start_pacemaker() first")
-        node = next((node for node in self.nodes if node.is_running), self.nodes[0])
+        node = next((node for node in self.nodes if node.is_running and not node.is_frozen), self.nodes[0])
 
         with _step("load Pacemaker's configuration"):
             node.run("cat >/run/update.crm; crm configure load update /run/update.crm", input=dedent(statements))
@@ -178,8 +178,13 @@ class LinuxCluster:
                     site.restart()
 
         for node in self.nodes:
-            node.restore()
             node.thaw()
+        if isinstance(self.sites, ArrayPair) and self.sites.owner is not None and self.standby.is_running:
+            # If the heartbeat returned earlier, Pacemaker would find the group on both nodes, and restart it.
+            with _step("wait until a former owner has stopped its resources"):
+                self.standby.wait_until(_HAS_NO_RESOURCE, timeout)
+        for node in self.nodes:
+            node.restore()
             node.power_on()
 
         with _step("wait for the nodes' paths and membership"):
@@ -298,7 +303,12 @@ def _add_host(node: LinuxHost) -> str:
 
 def _enable_units(node: LinuxHost, *units: str) -> None:
     """Start units now and at each boot. An error shows their log."""
-    node.run(["bash", "-ec", _ENABLE_UNITS, "enable", *units])
+    names, filters = " ".join(units), " ".join(f"-u {unit}" for unit in units)
+    # Each reload of systemd and each update of the SysV links would take up to a second.
+    node.run(f"""
+        SYSTEMCTL_SKIP_SYSV=1 systemctl enable --quiet --no-reload {names}
+        systemctl start {names} || {{ journalctl --no-pager --lines=20 {filters}; exit 1; }}
+    """)
 
 
 def _start_pacemaker(node: LinuxHost) -> None:

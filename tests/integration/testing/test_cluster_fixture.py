@@ -3,6 +3,7 @@
 import re
 import subprocess
 import sys
+from types import SimpleNamespace
 from xml.etree import ElementTree
 
 import pytest
@@ -19,6 +20,7 @@ from target.testing.linux.cluster_sites import ActiveActiveSites
 
 class ClusterWithoutNodes:
     def __init__(self, network, directory):
+        self.network = network
         self.sites = ActiveActiveSites(directory, {"data": "1M"})
         self.close = self.sites.close
 
@@ -91,6 +93,12 @@ def test_invalid_argument_is_refused_before_a_node_boots(linux_network, tmp_path
     with pytest.raises(UserError, match=message):
         LinuxCluster(linux_network, tmp_path, **options)
     assert not linux_network.hosts
+
+
+def test_second_cluster_in_a_network_is_refused(tmp_path):
+    network = SimpleNamespace(hosts=[SimpleNamespace(name="node1")])
+    with pytest.raises(UserError, match="one cluster per test"):
+        LinuxCluster(network, tmp_path)
 
 
 @pytest.mark.slow
