@@ -55,11 +55,15 @@ def build_once(cache: Path, entry: Path, build: Callable[[Path], None], progress
 def _build(entry: Path, build: Callable[[Path], None], partial: Path) -> None:
     shutil.rmtree(partial, ignore_errors=True)
     partial.mkdir()
-    build(partial)
+    try:
+        build(partial)
 
-    # Otherwise a power failure could leave an entry with empty files.
-    for path in partial.rglob("*"):
-        if path.is_file() and not path.is_symlink():
-            with path.open("rb") as file:
-                os.fsync(file.fileno())
-    partial.rename(entry)
+        # Otherwise a power failure could leave an entry with empty files.
+        for path in partial.rglob("*"):
+            if path.is_file() and not path.is_symlink():
+                with path.open("rb") as file:
+                    os.fsync(file.fileno())
+        partial.rename(entry)
+    except BaseException:
+        shutil.rmtree(partial, ignore_errors=True)
+        raise

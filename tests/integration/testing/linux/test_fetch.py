@@ -43,6 +43,9 @@ def test_interrupted_build_is_repeated_from_the_start(tmp_path):
 
     with pytest.raises(KeyboardInterrupt):
         build_once(tmp_path, tmp_path / "entry", interrupt, print)
+    assert os.listdir(tmp_path) == ["lock"]
+
+    (tmp_path / "partial/half").mkdir(parents=True)  # as after SIGKILL
     entry = build_once(tmp_path, tmp_path / "entry", lambda directory: (directory / "whole").touch(), print)
     assert os.listdir(entry) == ["whole"]
 
