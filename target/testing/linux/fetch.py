@@ -49,6 +49,7 @@ mount -n -t hostfs -o hostfs=/proc/self/cwd/ none /media
 """The file /init. It runs the script in the kernel's working directory, which is thus not part of the image."""
 _INSTALL_SCRIPT = "install.sh"
 _STARTED = "install.sh has started"
+_LOST_WRITE = re.compile(r"(I/O|space allocation) error, dev ubd")
 
 
 def print_progress(line: str) -> None:
@@ -172,7 +173,10 @@ def _install(lower: Guest, work: Path, files: Sequence[str], on_line: Callable[[
         console = run_tool(["taskset", "-c", processor, *command], cwd=work, env={"TMPDIR": str(work)}, on_line=on_line)
     except ToolFailed as error:
         console = error.output
-    if (work / "status").exists():
+
+    # If the cache runs full, the script still ends well, because umount does not report the writes that have failed.
+    status = work / "status"
+    if status.exists() and status.read_bytes().endswith(b"\n\n") and not _LOST_WRITE.search(console):
         return
 
     log = cache_directory() / "install.log"

@@ -8,9 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from target.testing.linux import debian
+from target.testing.linux import debian, fetch
 from target.testing.linux.cache import GuestUnavailable, build_once
 from target.testing.linux.fetch import fetch_guest
+from target.testing.linux.guest import Guest
 
 
 @pytest.fixture(autouse=True)
@@ -67,6 +68,35 @@ def test_machine_without_apt_is_refused(monkeypatch, tmp_path):
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(GuestUnavailable, match="needs apt-get and dpkg-deb"):
         fetch_guest()
+
+
+STARTED = "echo install.sh has started"
+FINISHED = r"printf 'Package: sbd\n\n' >status"
+
+
+def install(tmp_path, *lines):
+    """Install with a kernel that is the shell script ``lines``."""
+    guest, work = Guest(tmp_path, "trixie", (), {}), tmp_path / "work"
+    for directory in guest.kernel.parent, work, fetch.cache_directory():
+        directory.mkdir(parents=True)
+    guest.kernel.write_text("\n".join(["#!/bin/sh", *lines]))
+    guest.kernel.chmod(0o755)
+    fetch._install(guest, work, [], print)
+
+
+@pytest.mark.parametrize(
+    ("lines", "message"),
+    [
+        (["echo ptrace: Operation not permitted; exit 1"], "does not run on this machine.*not permitted; allow ptrace"),
+        ([STARTED, "echo dpkg: error"], "cannot install.*dpkg: error; see .*install.log"),
+        ([STARTED, ": >status"], "cannot install.*free space"),
+        ([STARTED, "echo critical space allocation error, dev ubdb, sector 8", FINISHED], "cannot install.*free space"),
+        ([STARTED, "echo I/O error, dev ubdb, sector 8", FINISHED], "cannot install.*free space"),
+    ],
+)
+def test_failed_installation_is_explained(tmp_path, lines, message):
+    with pytest.raises(GuestUnavailable, match=message):
+        install(tmp_path, *lines)
 
 
 class Repository:
