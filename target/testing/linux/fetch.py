@@ -22,6 +22,7 @@ from functools import partial
 from pathlib import Path
 
 from storage_model.quoting import quote
+from target.testing.linux import contain
 from target.testing.linux.cache import GuestUnavailable, Progress, build_once, cache_directory, name_entry
 from target.testing.linux.debian import MIRROR_VARIABLE, extract, open_suite
 from target.testing.linux.guest import DISK, LIBRARIES, LOADER, Guest, load_program
@@ -166,11 +167,12 @@ def _install(lower: Guest, work: Path, files: Sequence[str], on_line: Callable[[
     """Boot ``lower`` in ``work`` with install.sh. Raises GuestUnavailable."""
     command = lower.prepare_script(work, _INSTALL_SCRIPT, {}, files)
     command += ["mem=1G", "con=null", "con0=null,fd:1", "ssl=null"]
-    processor = str(secrets.choice(list(os.sched_getaffinity(0))))  # the kernel is much faster if it stays on one
+    processor = secrets.choice(list(os.sched_getaffinity(0)))  # the kernel is much faster if it stays on one
+    command = contain.build_command(command, processor, [str(work)] if contain.has_landlock() else [])
 
     try:
         # The kernel keeps its memory in a file in TMPDIR. The default, /dev/shm, is too small in a container.
-        console = run_tool(["taskset", "-c", processor, *command], cwd=work, env={"TMPDIR": str(work)}, on_line=on_line)
+        console = run_tool(command, cwd=work, env={"TMPDIR": str(work)}, on_line=on_line)
     except ToolFailed as error:
         console = error.output
 

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from target.testing.linux import debian, fetch
+from target.testing.linux import contain, debian, fetch
 from target.testing.linux.cache import GuestUnavailable, build_once
 from target.testing.linux.fetch import fetch_guest
 from target.testing.linux.guest import Guest
@@ -97,6 +97,11 @@ def install(tmp_path, *lines):
 def test_failed_installation_is_explained(tmp_path, lines, message):
     with pytest.raises(GuestUnavailable, match=message):
         install(tmp_path, *lines)
+
+
+def test_installation_writes_only_to_its_directory_if_there_is_landlock(tmp_path):
+    install(tmp_path, "touch ../outside", FINISHED)
+    assert (tmp_path / "outside").exists() != contain.has_landlock()
 
 
 class Repository:
