@@ -64,6 +64,7 @@ class Apt:
                 "Dir::Etc::preferences": directory / "empty/none",
                 "Dir::Etc::preferencesparts": directory / "empty",
                 "APT::Update::Error-Mode": "any",
+                "Acquire::AllowReleaseInfoChange": True,  # each release of Debian gives testing a new codename
             }
 
         (directory / "apt.conf").write_text("".join(f"#clear {name};\n" for name in _CLEARED_SETTINGS))

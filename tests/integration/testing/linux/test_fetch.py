@@ -114,7 +114,7 @@ class Repository:
         self._run("mkdir -m 700 keys; gpg --batch --passphrase '' --quick-generate-key test ed25519")
         self._run("gpg --export >keyring.gpg")
 
-    def add(self, name, path="usr/share/file", content=b"content"):
+    def add(self, name, path="usr/share/file", content=b"content", codename="first"):
         tree = self.directory / name
         (tree / "DEBIAN").mkdir(parents=True)
         (tree / "DEBIAN/control").write_text(f"Package: {name}\nVersion: 1:1.0\nArchitecture: all\nDescription: x\n")
@@ -128,7 +128,7 @@ class Repository:
             cd dists/{self.suite}
             (cat ../../{name}/DEBIAN/control; printf 'Filename: {name}.deb\\nSHA256: %s\\nSize: %s\\n\\n' "$@") >>$list
             printf '%s\\n' 'Origin: {self.origin}' 'Label: {self.origin}' 'Suite: {self.suite}' "Date: $(date -Ru)" \\
-                SHA256: " $(describe $list) $list" | gpg --clearsign >InRelease
+                'Codename: {codename}' SHA256: " $(describe $list) $list" | gpg --clearsign >InRelease
         """)
 
     def _run(self, script):
@@ -209,3 +209,9 @@ def test_mirror_with_another_key_is_refused(debian_machine, tmp_path, tmp_path_f
     monkeypatch.setenv(debian.MIRROR_VARIABLE, other.url)
     with pytest.raises(GuestUnavailable, match=f"is not signed.*{debian.KEYRING_VARIABLE}"):
         fetch_file(tmp_path)
+
+
+def test_cached_lists_are_replaced_after_a_release_of_debian(archive, debian_machine, tmp_path):
+    fetch_file(tmp_path)
+    archive.add("newer", content=b"newer", codename="second")
+    assert fetch_file(tmp_path, "newer") == "newer"
