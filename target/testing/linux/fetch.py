@@ -95,9 +95,13 @@ def fetch_kernel(package: str = _KERNEL_PACKAGE, progress: Progress = print_prog
 
 def _check_packages(packages: Iterable[str]) -> set[str]:
     wanted = {packages} if isinstance(packages, str) else set(packages)
-    for word in wanted:
+    pins: dict[str, str] = {}
+    for word in sorted(wanted):
         if not _PACKAGE.fullmatch(word):
             raise GuestUnavailable(f"{quote(word)} is not a Debian package", fix="write NAME or NAME=VERSION")
+        name, _, version = word.partition("=")
+        if version and pins.setdefault(name, word) != word:
+            raise GuestUnavailable(f"{pins[name]} and {word} conflict", fix="give one version")
     return wanted
 
 

@@ -57,6 +57,12 @@ def test_word_that_apt_would_interpret_is_refused(word):
         fetch_guest([word])
 
 
+def test_two_versions_of_a_package_are_refused(monkeypatch, tmp_path):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(GuestUnavailable, match="sbd=1 and sbd=2 conflict; give one version"):
+        fetch_guest(["sbd=2", "sbd", "sbd=1"])
+
+
 def test_other_processor_is_refused(monkeypatch):
     monkeypatch.setattr(platform, "machine", lambda: "aarch64")
     with pytest.raises(GuestUnavailable, match="needs Linux on x86-64, but this machine has linux on aarch64"):
@@ -215,3 +221,9 @@ def test_cached_lists_are_replaced_after_a_release_of_debian(archive, debian_mac
     fetch_file(tmp_path)
     archive.add("newer", content=b"newer", codename="second")
     assert fetch_file(tmp_path, "newer") == "newer"
+
+
+def test_pin_can_be_older_than_the_version_in_the_base_system(debian_machine, tmp_path):
+    status = tmp_path / "status"
+    status.write_text("Package: sbd\nStatus: install ok installed\nVersion: 1:2.0\nArchitecture: all\n\n")
+    assert debian.open_suite("trixie", tmp_path, print).resolve(["sbd=1:1.0"], status) == {"sbd": "1:1.0"}
