@@ -22,7 +22,7 @@ from target.testing.array import IscsiArray, Port, expand_host_name
 from target.testing.linux import agent
 from target.testing.linux.journal import Recorder, abbreviate
 from target.testing.linux.machine import Machine, Request
-from target.testing.linux.routes import Routes, find_addresses, resolve
+from target.testing.linux.routes import Routes, find_addresses
 from target.testing.report_lines import Weight
 from target.testing.site import Site
 
@@ -197,8 +197,7 @@ class LinuxHost:
             unit = parse_unit_url(url, "attach")
             if unit.target_name is None or unit.lun is None:
                 raise UserError(f"attach {url}: target and LUN are required: iscsi://HOST:PORT/TARGET/LUN")
-            address = resolve(unit.address)
-            self._routes.allow(address)
+            address = self._routes.admit_portal(unit.address)
             lines += [address.host, str(address.port), unit.target_name, str(unit.lun), *(account or ("", ""))]
             names.append(url)
         if any("\n" in line for line in lines):

@@ -39,7 +39,19 @@ class Routes:
         self._named: set[str] = set()
 
     def allow(self, *addresses: Address) -> None:
-        self._allowed.update(addresses)
+        """Open the uplink for ``addresses``. Those of the hosts are on the switch, and must not be sent there."""
+        hosts = set(self._hosts.values())
+        self._allowed.update([address for address in addresses if address.host not in hosts])
+
+    def admit_portal(self, portal: Address) -> Address:
+        """Return the IPv4 address of ``portal``, and allow it unless it is a fixture's. Raises UserError.
+
+        Another program may get the port of a fixture that has ended, and iscsid would log in there.
+        """
+        address = resolve(Address(self._hosts.get(portal.host, portal.host), portal.port))
+        if address not in self.list_reachable():
+            self.allow(address)
+        return address
 
     def list_reachable(self) -> set[Address]:
         return self._allowed.union(_resolve_all(list_addresses()))

@@ -1,0 +1,27 @@
+"""The addresses that a Linux host may reach, and the names that it knows."""
+
+from storage_model.options.address import Address
+from target.testing.addresses import publishing
+from target.testing.linux.routes import Routes
+
+HOSTS = {"alpha": "10.0.2.101", "beta": "10.0.2.102"}
+
+
+def test_attached_fixture_is_unreachable_after_its_end():
+    routes, address = Routes("alpha", HOSTS, set()), Address("127.0.0.1", 40123)
+    with publishing(address, object()):
+        assert routes.admit_portal(address) == address
+    assert address not in routes.list_reachable()
+
+
+def test_attached_portal_that_is_no_fixture_becomes_reachable():
+    routes = Routes("alpha", HOSTS, set())
+    assert routes.admit_portal(Address("localhost", 40123)) == Address("127.0.0.1", 40123)
+    assert Address("127.0.0.1", 40123) in routes.list_reachable()
+
+
+def test_portal_of_another_host_is_not_routed_to_the_uplink():
+    routes, portal = Routes("alpha", HOSTS, set()), Address(HOSTS["beta"], 3260)
+    assert routes.admit_portal(Address("beta", 3260)) == routes.admit_portal(portal) == portal
+    routes.allow(portal)
+    assert portal not in routes.list_reachable()
