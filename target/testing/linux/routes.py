@@ -72,6 +72,7 @@ class Routes:
     def take_setup(self) -> str:
         """Return the script that configures the network of a kernel that has just started."""
         self._routed.clear()
+        self._named.clear()  # a crash loses the latest lines of /etc/hosts
         return _SETUP + self._take_script(
             "link set lo up",
             f"address add {self.address}/24 dev vec0",
@@ -91,7 +92,8 @@ class Routes:
         self._routed |= addresses
         self._named |= names
 
-        script = "".join(f"echo {self._hosts[name]} {name} >>/etc/hosts\n" for name in sorted(names))
+        lines = [f"{self._hosts[name]} {name}" for name in sorted(names)]
+        script = "".join(f"grep -qxF '{line}' /etc/hosts || echo {line} >>/etc/hosts\n" for line in lines)
         rules = [f"rule add pref 1 iif lo to {host} ipproto tcp dport {port} lookup 100" for host, port in addresses]
         if commands or rules:
             script += "\n".join(["ip -batch - <<END", *commands, *rules, "END\n"])

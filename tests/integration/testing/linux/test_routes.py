@@ -25,3 +25,13 @@ def test_portal_of_another_host_is_not_routed_to_the_uplink():
     assert routes.admit_portal(Address("beta", 3260)) == routes.admit_portal(portal) == portal
     routes.allow(portal)
     assert portal not in routes.list_reachable()
+
+
+def test_each_boot_gets_the_names_that_a_crash_may_have_lost():
+    hosts = {"alpha": HOSTS["alpha"]}
+    routes = Routes("alpha", hosts, set())
+    routes.take_setup()
+    hosts.update(HOSTS)
+    assert "10.0.2.102 beta" in routes.take_updates()
+    assert "10.0.2.102 beta" not in routes.take_updates()
+    assert "10.0.2.102 beta" in routes.take_setup()
