@@ -175,14 +175,13 @@ class LinuxHost:
         """Copy a file or a directory from this machine into the host, like ``cp -R``. Raises CommandFailed."""
         with tempfile.TemporaryDirectory(dir=self._directory) as folder:
             _copy_here(source, folder)
-            self._copy_there(self._translate(*Path(folder).iterdir()), destination, f"copy in {source}")
+            self._copy_there(_locate_copy(source, self._translate(Path(folder))), destination, f"copy in {source}")
 
     def copy_out(self, source: StrPath, destination: StrPath) -> None:
         """Copy a file or a directory from the host to this machine, like ``cp -R``. Raises CommandFailed."""
         with tempfile.TemporaryDirectory(dir=self._directory) as folder:
             self._copy_there(source, self._translate(Path(folder)), f"copy out {source}")
-            for copy in Path(folder).iterdir():
-                _copy_here(copy, destination)
+            _copy_here(_locate_copy(source, folder), destination)
 
     def attach(self, *urls: str, timeout: float = RUN_SECONDS) -> str:
         """Log in with open-iscsi, and return the path of the disk. For several URLs, return their multipath map.
@@ -386,6 +385,12 @@ def _quote(*outputs: str | bytes) -> str:
     """Return the end of each output, on lines of its own."""
     ends = (each[-_QUOTED_OUTPUT_LENGTH:].rstrip() for each in outputs)
     return "".join(f"\n{end.decode(errors='replace') if isinstance(end, bytes) else end}" for end in ends if end)
+
+
+def _locate_copy(source: StrPath, folder: StrPath) -> str:
+    """Return the path of the copy that cp makes of ``source`` in ``folder``. Of "DIR/.", it copies the contents."""
+    name = os.path.basename(os.fspath(source).rstrip("/"))
+    return os.path.join(folder, "." if name in ("", "..") else name)
 
 
 def _copy_here(source: StrPath, destination: StrPath) -> None:

@@ -123,6 +123,20 @@ def test_files_and_directories_are_copied_in_and_out(host, tmp_path):
         host.copy_in(tmp_path / "missing", "/srv")
 
 
+def test_copy_of_a_dot_copies_the_contents_of_the_directory(host, tmp_path, monkeypatch):
+    (tmp_path / "tree").mkdir()
+    monkeypatch.chdir(tmp_path / "tree")
+    for name in "first", "second":
+        (tmp_path / "tree" / name).write_text(name)
+
+    host.copy_in(".", "/srv/dot")
+    assert host.run("ls /srv/dot").stdout == "first\nsecond\n"
+    host.copy_out("/srv/dot/.", tmp_path / "back")
+    assert sorted(os.listdir(tmp_path / "back")) == ["first", "second"]
+    host.copy_out("/srv/dot/", tmp_path)
+    assert (tmp_path / "dot/first").read_text() == "first"
+
+
 def test_attach_uses_chap_and_finds_a_later_lun(iscsi_array_factory, host, attach):
     secret = "se$cret '123@456"
     array = iscsi_array_factory(chap=("user", secret))
