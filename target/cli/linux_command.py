@@ -18,7 +18,7 @@ from target.testing.linux import agent
 from target.testing.linux.fetch import fetch_guest
 from target.testing.linux.host import SYSTEM_PATH, LinuxHost
 from target.testing.linux.machine import Command, Request
-from target.testing.linux.network import LinuxNetwork
+from target.testing.linux.network import LinuxNetwork, check_landlock
 
 _SESSION_VARIABLES = ("USER", "LOGNAME", "XDG_RUNTIME_DIR", "DBUS_SESSION_BUS_ADDRESS", "SSH_AUTH_SOCK")
 """The variables that describe the user's login on this machine, and would be wrong for root in a host."""
@@ -33,6 +33,7 @@ class LinuxCommand:
     """
 
     def __init__(self, packages: Sequence[str], is_in_foreground: Callable[[], bool]) -> None:
+        check_landlock()
         fetch_guest(packages)  # now, while Ctrl-C still interrupts this thread
         self._packages = packages
         self._is_in_foreground = is_in_foreground

@@ -91,7 +91,7 @@ class LinuxNetwork:
             raise UserError(f"memory={memory!r}: a host requires at least {_MIN_MEMORY_BYTES >> 20}MiB")
         if name is not None and not _HOST_NAME.fullmatch(name):
             raise UserError(f"{name!r} is no host name", fix="use at most 32 lower-case letters, digits and hyphens")
-        is_confined = sys.platform != "linux" or _check_landlock()  # the guest explains other systems
+        is_confined = check_landlock()
         guest = fetch_guest(packages, self._progress)
 
         with self._lock:
@@ -161,9 +161,9 @@ class LinuxNetwork:
         return address in self._routes[name].list_reachable()
 
 
-def _check_landlock() -> bool:
+def check_landlock() -> bool:
     """Return True if Landlock can protect this machine's files. Raises UserError unless the user does without."""
-    if contain.has_landlock():
+    if sys.platform != "linux" or contain.has_landlock():  # the download explains other systems
         return True
     if os.environ.get(UNCONFINED_VARIABLE) == "1":
         return False

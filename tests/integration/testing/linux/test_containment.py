@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from pairvol.testing import LinuxNetwork, UserError
+from target.cli import linux_command
 from target.testing.harness.waiting import wait_until
 from target.testing.linux import contain, network
 
@@ -47,6 +48,13 @@ def test_machine_without_landlock_is_refused_unless_the_user_accepts(monkeypatch
         monkeypatch.setenv("PAIRVOL_LINUX_WITHOUT_LANDLOCK", "1")
         with pytest.raises(UserError, match="the check has passed"):
             hosts.add_host()
+
+
+def test_run_refuses_a_machine_without_landlock_before_the_download(monkeypatch):
+    monkeypatch.setattr(contain, "MIN_LANDLOCK_VERSION", 1000)
+    monkeypatch.setattr(linux_command, "fetch_guest", lambda packages: pytest.fail("the download has started"))
+    with pytest.raises(UserError, match="lacks Landlock"):
+        linux_command.LinuxCommand((), lambda: True)
 
 
 @pytest.mark.system
