@@ -15,8 +15,8 @@ from initiator_shim.resource_agent.linux import LinuxDisk
 from initiator_shim.resource_agent.ownership import DiskError
 from storage_model.process.atomic_files import write_atomically
 
-TIMEOUT_SECONDS = 20.0
-"""The time for all volumes of a start. A silent site can block multipathd for 15 s."""
+TIMEOUT_SECONDS = 35.0
+"""The time for all volumes of a start, whose timeout is 60 s. A silent site can block multipathd for over 20 s."""
 NAMES = Path("/dev/pairvol")
 _RULES = Path("/etc/udev/rules.d")
 _POLL_SECONDS = 0.05
@@ -49,8 +49,8 @@ def attach(shim: str, quorum_lun: int, name: str, deadline: float) -> None:
 
     # Until multipath knew the WWID, LVM was free to activate the volume on this single path.
     disk.remove_bypassing_holders()
-    disk.create_map(wwid)
-    _wait_for("its multipath map", disk.find_map, deadline)
+    disk.list_wwid(wwid)
+    _wait_for("its multipath map", disk.try_create_map, deadline)
     multipath_map = disk.find_map()
     assert multipath_map is not None
     _wait_for(str(multipath_map.path), multipath_map.path.exists, deadline)
