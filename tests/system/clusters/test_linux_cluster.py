@@ -19,7 +19,7 @@ UNIT = f"""
 [Service]
 ExecStart={sys.executable} -IS {Path(__file__).parent}/guest/records.py /srv/shop/records {LOG}
 """
-DISTURBANCE = re.compile(r"Result of stop operation|shop.service|I/O error,? (on )?dev dm-|EXT4-fs error")
+DISTURBANCE = re.compile(r"Result of stop operation| shop\.service|I/O error,? (on )?dev dm-|EXT4-fs error")
 OPTIONAL_SYNTAX = re.compile(r'"|ocf:heartbeat:|op_params|interval=0s|\S+-options:')
 OWN_PROPERTY = re.compile(r"(have-watchdog|dc-version|cluster-infrastructure|cluster-name|last-lrm-refresh)=\S+")
 CLOSED_PATH_SECONDS = 5

@@ -59,7 +59,7 @@ AGENT = "/usr/lib/ocf/resource.d/pairvol/quorum"
 QUORUM_DISK = "/dev/pairvol/quorum"
 LOST_CHALLENGE = re.compile(r"Result of start operation for challenge on .*another node defends")
 FAILED_START = re.compile(r"Result of start operation for \w+ on \w+: (?!ok|OK)")
-DISTURBANCE = re.compile(r"Result of stop operation|shop.service|I/O error,? (on )?dev dm-|EXT4-fs error")
+DISTURBANCE = re.compile(r"Result of stop operation| shop\.service|I/O error,? (on )?dev dm-|EXT4-fs error")
 OPEN_ISCSI_LOGIN_SECONDS = 140
 """Longer than open-iscsi tries to log in by default."""
 MAX_PAUSE_SECONDS = 8
