@@ -19,7 +19,7 @@ LOADED_BY_CONFIGURATION = {
     for name in """
         emulator.control.http_control cli.check cli.command_advice command_line.spelling events.mqtt iscsi.tracing
         cli.paths.commands emulator.checks.observer management.services.web.server
-        replication.witness.etcd replication.witness.member
+        replication.witness.etcd replication.witness.member emulator.crash_states.recorder
     """.split()
 }
 """Modules that an option or a setting loads when it takes effect, and those for usage errors or client commands."""

@@ -67,7 +67,7 @@ async def test_array_is_controlled(array: IscsiArray, http) -> None:
         assert disk.send("READ(10)").sense == sense
     assert await call(http, "POST", "/ping?host=host-a") == {"answered": True}
     disk.write(0, b"x" * 512)
-    for outage, body, end in (("/power-cut", "seed=1", "/restart"), ("/ports/1/down", "", "/ports/1/up")):
+    for outage, body, end in (("/power-cut", "seed=2", "/restart"), ("/ports/1/down", "", "/ports/1/up")):
         await call(http, "POST", outage, body)
         with pytest.raises(SessionLost):
             disk.reconnect()
