@@ -1,18 +1,15 @@
 """The destinations of ``--trace``: a log of commands, resets and the changes of pairs, and pcapng captures. [IO]"""
 
 import logging
-import os
-import stat
 import threading
 import time
 from collections.abc import Iterable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import BinaryIO
 
-from storage_model.errors import UserError, fix_for_file
 from storage_model.protocol.pair_status import PairStatus
 from storage_model.standards.pcapng import file_header, packet_block
+from target.iscsi.captures import open_capture
 
 log = logging.getLogger("pairvol.trace")
 
@@ -36,8 +33,12 @@ class Trace:
 
         with ExitStack() as opened:
             paths = [Path(destination) for destination in destinations if destination != TRACE_CDB]
-            self.files = [opened.enter_context(_new_capture(path, sites)) for path in paths]
+            self._captures = [opened.enter_context(closing(open_capture(path, file_header(sites)))) for path in paths]
             opened.pop_all()
+
+    @property
+    def is_capturing(self) -> bool:
+        return not all(capture.has_ended for capture in self._captures)
 
     def log_line(self, site: str, text: str) -> None:
         if self.logs_commands and not self.is_log_paused:
@@ -56,41 +57,11 @@ class Trace:
         interface = self._sites.index(site)
         blocks = b"".join(packet_block(packet, now, interface) for packet in packets)
         with self._write_lock:  # a pipe would mix the long writes of two sites
-            for file in self.files.copy():
-                self._append(file, blocks)
-
-    def _append(self, file: BinaryIO, blocks: bytes) -> None:
-        written = 0
-        try:
-            while written < len(blocks):  # a write is short if the disk fills up
-                written += file.write(blocks[written:])
-        except OSError as error:
-            log.error("--trace %s: %s; the capture has ended, and hosts are not affected", file.name, error.strerror)
-            self.files.remove(file)
-            with suppress(OSError), file:  # a pipe cannot be truncated
-                file.truncate(file.tell() - written)  # Wireshark would call a file with half a packet damaged
+            for capture in self._captures:
+                if not capture.has_ended:
+                    capture.append(blocks)
 
     def close(self) -> None:
-        for file in self.files:
-            file.close()
-
-
-def _new_capture(path: Path, sites: Sequence[str]) -> BinaryIO:
-    try:
-        file = open(path, "wb", buffering=0, opener=_open_private)  # noqa: SIM115 - Trace.close
-        file.write(file_header(sites))
-    except OSError as error:
-        raise UserError(f"--trace {path}: {error.strerror}", fix=fix_for_file(error)) from None
-    return file
-
-
-def _open_private(path: str, flags: int) -> int:
-    """Open a capture for this user alone, because it has the hosts' data and their CHAP exchanges. Raises OSError."""
-    descriptor = os.open(path, flags, 0o600)
-    try:
-        if stat.S_ISREG(os.fstat(descriptor).st_mode):  # not a device, or a pipe to Wireshark
-            os.fchmod(descriptor, 0o600)  # an existing file would keep its mode
-    except OSError:
-        os.close(descriptor)
-        raise
-    return descriptor
+        with self._write_lock:
+            for capture in self._captures:
+                capture.close()

@@ -43,7 +43,7 @@ class TracedConnection(PortalConnection):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         client = transport.get_extra_info("peername")
         server = transport.get_extra_info("sockname")
-        if self._trace.files and client and server:
+        if self._trace.is_capturing and client and server:
             self._tcp_stream = TcpConversation(client[:2], (server[0], ISCSI_PORT))  # Wireshark detects iSCSI by port
             self._trace.write(self._site, self._tcp_stream.handshake())
         super().connection_made(transport)
@@ -141,4 +141,4 @@ def _log_command(trace: Trace, site: str, session: str, is_relayed: bool, record
         text += ", to the shim"
     if record.cause:
         text += f"; {record.cause}"
-    trace.log_line(site, text)
+    trace.log_line(site, "; fault ".join((text, *record.faults)))

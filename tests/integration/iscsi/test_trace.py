@@ -1,5 +1,6 @@
 """``pairvol serve --trace``: one log line per command, or a packet capture for Wireshark."""
 
+import asyncio
 import os
 import re
 import resource
@@ -10,7 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from initiator_shim.pair_client import send_pair_control
+from storage_model.protocol.pair_cdb import PairControlOut, PairOut
+from storage_model.standards.pcapng import file_header
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
+from target.iscsi.captures import MAX_BACKLOG_BYTES
 from target.iscsi.trace_output import Trace
 from tests.support.array_command import ANY, assert_user_error
 from tests.support.array_process import HOST, running_array
@@ -98,3 +103,49 @@ def test_capture_whose_reader_has_left_ends_alone(tmp_path: Path, caplog: pytest
         trace.write("", [b"second"])
     assert caplog.messages == [f"--trace {pipe}: Broken pipe; the capture has ended, and hosts are not affected"]
     assert re.search(b"first.*second", (tmp_path / "file").read_bytes(), re.DOTALL)
+
+
+async def test_paused_reader_ends_the_capture_and_delays_neither_hosts_nor_the_stop(tmp_path: Path) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe.pcapng")
+    with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb"):
+        async with running_array(tmp_path, *ANY, "--volume", "64MiB", "--trace", str(pipe)) as array:
+            session = await array.connect()
+            async with asyncio.timeout(30):
+                for _ in range((MAX_BACKLOG_BYTES >> 20) + 4):
+                    reply = await session.execute(0, encode_block_cdb(OperationCode.WRITE_10, 0, 2048), bytes(1 << 20))
+                    assert reply.status == 0
+            await session.logout()
+    assert re.findall(r"--trace \S+: (.*); the capture has ended", array.log) == [
+        "its reader is more than 64.0 MiB behind"
+    ]
+
+
+async def test_array_serves_and_stops_while_its_pipe_has_no_reader(tmp_path: Path) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe.pcapng")
+    async with running_array(tmp_path, *ANY, "--volume", "64MiB", "--trace", str(pipe)) as array:
+        await (await array.connect()).logout()
+    assert re.findall(r"--trace \S+: (.*);", array.log) == ["the pipe has no reader yet"]
+
+
+@pytest.mark.parametrize("overflows", [False, True])
+def test_late_reader_gets_the_header_and_the_latest_packets(tmp_path: Path, overflows: bool) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")
+    trace = Trace([str(pipe)])
+    trace.write("", [b"first"])
+    trace.write("", [bytes(MAX_BACKLOG_BYTES if overflows else 1)])
+    trace.write("", [b"second"])
+    with pipe.open("rb") as reader:
+        trace.write("", [b"third"])
+        trace.close()
+        data = reader.read()
+    assert data.startswith(file_header([""]))
+    assert re.findall(b"first|second|third", data) == [b"first", b"second", b"third"][overflows:]
+
+
+async def test_cdb_trace_names_an_injected_fault(tmp_path: Path) -> None:
+    async with running_array(tmp_path, *ANY, "--volume", "64MiB", "--trace", "cdb", "--allow-faults") as array:
+        session = await array.connect()
+        await send_pair_control(session, 0, PairControlOut(PairOut.SET_FAULTS, parameter_list_length=4), b"full", 10)
+        await session.execute(0, encode_block_cdb(OperationCode.WRITE_10, 8, 8), bytes(4096))
+        await session.logout()
+    assert re.search(r"WRITE\(10\) .*\(7/27/07\) in [\d.]+ ms; fault full", array.log)
