@@ -176,6 +176,11 @@ class Volume(ABC):
         return False
 
     @property
+    def has_overdue_request(self) -> bool:
+        """True while a storage server is late with a response, even if it still gets new requests."""
+        return False
+
+    @property
     def has_lost_writes(self) -> bool:
         """True after a volatile write cache may have lost writes, until the data has been rewritten and flushed.
 
@@ -231,6 +236,10 @@ class VolumeFilter(Volume):
     @property
     def is_stalled(self) -> bool:
         return self.backing.is_stalled
+
+    @property
+    def has_overdue_request(self) -> bool:
+        return self.backing.has_overdue_request
 
     @property
     def has_lost_writes(self) -> bool:

@@ -16,7 +16,8 @@ class FaultReport(Message, frozen=True):
 class Operations(Message, frozen=True, omit_defaults=True):
     """Completed operations of one kind, since the array's start. ``total_seconds`` is the sum of their latencies.
 
-    ``recent_count`` and ``recent_seconds`` are the same for the last 5 to 10 seconds. The JSON omits zeros.
+    ``recent_count`` and ``recent_seconds`` are the same for the last 5 to 10 seconds. ``waiting_seconds`` is the age
+    of the oldest operation in flight, from 1 s on. The JSON omits zeros.
     """
 
     count: int = 0
@@ -24,6 +25,7 @@ class Operations(Message, frozen=True, omit_defaults=True):
     total_seconds: float = 0.0
     recent_count: int = 0
     recent_seconds: float = 0.0
+    waiting_seconds: float = 0.0
 
 
 NO_OPERATIONS = Operations()
@@ -84,6 +86,8 @@ class UnitReport(Message, frozen=True):
     keys: tuple[KeyReport, ...] = ()
     service: Service = Service.UNKNOWN
     """The treatment of hosts' I/O at this array."""
+    holder: str = ""
+    """The initiator name that holds a reservation, "all registrants", or "" for none. Release 0.6.0 omits it."""
 
 
 class SessionReport(Message, frozen=True):

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from storage_model.nexus import ITNexus
+from storage_model.nexus import ITNexus, shorten_name
 from storage_model.process.version import VERSION
 from storage_model.protocol.pair_cdb import is_host_name
 from storage_model.reservations.persistent import PersistentReservation
@@ -27,11 +27,12 @@ from target.api.site_facts import Service
 from target.configuration.config import ArrayConfig
 from target.configuration.volume_files import base_directory
 from target.iscsi.portal import IscsiPortal
-from target.runtime.io_counters import IoCounters, OperationCounters
+from target.runtime.io_counters import OVERDUE_SECONDS, IoCounters, OperationCounters
 from target.scsi.device_server import DeviceServer
 from target.scsi.fault_hooks import FaultHooks
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.lun_mask import Privilege
+from target.scsi.unit.task import Timing
 
 if TYPE_CHECKING:
     from target.array.peer import Peer
@@ -118,16 +119,21 @@ def _report_sessions(portal: IscsiPortal, initiator: str | None) -> list[Session
     ]
 
 
-def _report_operations(counters: OperationCounters) -> Operations:
-    if not (count := counters.count):
+def _report_operations(counters: OperationCounters, timings: Sequence[Timing] = ()) -> Operations:
+    """Return the report of ``counters``. ``timings`` are those of an LU's tasks, which the counters do not list."""
+    wait_seconds = counters.measure_wait(*(since for owner, _, since in timings if owner is counters))
+    wait_seconds = round(wait_seconds, 1) if wait_seconds >= OVERDUE_SECONDS else 0.0
+    if not ((count := counters.count) or wait_seconds):
         return NO_OPERATIONS
+
     recent_count, recent_seconds = counters.measure_recent()
     total_seconds = round(counters.total_seconds, 6)
-    return Operations(count, counters.total_bytes, total_seconds, recent_count, round(recent_seconds, 6))
+    return Operations(count, counters.total_bytes, total_seconds, recent_count, round(recent_seconds, 6), wait_seconds)
 
 
-def _report_io(counters: IoCounters) -> IoReport:
-    return IoReport(*map(_report_operations, (counters.reads, counters.writes, counters.flushes)))
+def _report_io(counters: IoCounters, timings: Sequence[Timing] = ()) -> IoReport:
+    kinds = counters.reads, counters.writes, counters.flushes
+    return IoReport(*(_report_operations(each, timings) for each in kinds))
 
 
 def _report_keys(state: PersistentReservation) -> list[KeyReport]:
@@ -141,17 +147,30 @@ def _report_keys(state: PersistentReservation) -> list[KeyReport]:
     ]
 
 
+def _describe_reservation(state: PersistentReservation, scsi2_holder: ITNexus | None) -> tuple[str, str]:
+    """Return the fields ``reserved`` and ``holder`` of a ``UnitReport``."""
+    if nexus := scsi2_holder or state.scsi2_holder:
+        return f"RESERVE by {nexus.initiator_name}", nexus.initiator_name
+    if not state.registrations:
+        return "", ""
+
+    registered = f"{len(state.registrations)} registered"
+    if state.reservation_type is None:
+        return f"{registered}, not reserved", ""
+    holder = "all registrants" if state.holder is None else state.holder.initiator_name
+    return f"{registered}, held by {shorten_name(holder)}", holder  # the list of keys has the type
+
+
 def _build_unit_report(
     unit: LogicalUnit, name: str, location: str, faults: FaultHooks, served: ServedVolumes, initiator: str | None
 ) -> UnitReport:
     """Return the report of one LU. It lists the I/O and the keys of ``initiator``, or of all for None."""
-    hosts = [HostReport(host, _report_io(counters)) for host, counters in sorted(unit.io_stats.hosts.items())]
+    timings = unit.tasks.list_timings()
+    hosts = [HostReport(host, _report_io(each, timings)) for host, each in sorted(unit.io_stats.hosts.items())]
     disk = None if (volume := served.get(name)) is None else volume.store.io_counters
 
     reservation = unit.reservation
-    reserved = str(reservation.persistent) if reservation.persistent.is_in_use else ""
-    if reservation.holder is not None:
-        reserved = f"RESERVE by {reservation.holder.initiator_name}"
+    reserved, holder = _describe_reservation(reservation.persistent, reservation.holder)
 
     return UnitReport(
         unit.lun,
@@ -171,4 +190,5 @@ def _build_unit_report(
         tuple(each for each in hosts if each.io != _NO_IO and initiator in (None, each.host)),
         _NO_IO if disk is None else _report_io(disk),
         tuple(each for each in _report_keys(reservation.persistent) if initiator in (None, each.host)),
+        holder=holder,
     )

@@ -769,7 +769,9 @@ def _has_lost_writes(volume: ServedVolume) -> bool:
 
 
 def _is_blocked(volume: ServedVolume) -> bool:
-    return volume.is_stalled or (volume.control is not None and volume.control.replica.watched_disk.is_slow)
+    if volume.is_stalled or volume.store.has_overdue_request:
+        return True
+    return volume.control is not None and volume.control.replica.watched_disk.is_slow
 
 
 def _get_service(replica: Replica) -> Service:

@@ -184,6 +184,7 @@ class FastPath:
                 if self.on_written is not None:
                     # write_now() blocked for so long that the event loop moved to another thread. That thread has
                     # called detach(), set on_written, and passed the rest of `received` to the general path.
+                    del unit.counters.writes.waiting[self]
                     self.on_written(is_written)
                     return len(received), ()
                 if is_written:
@@ -213,6 +214,7 @@ class FastPath:
         position, _, _, length = commands[-1]
         if kind == _WRITE:
             stalled = self._new_batch(received, commands)
+            unit.counters.writes.waiting[self] = unit.counters.clock()
             return self._finish(received), stalled, position + BHS_LENGTH + length
 
         self._deferred.setdefault((unit, kind), []).extend(commands)

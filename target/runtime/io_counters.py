@@ -1,7 +1,8 @@
 """The counters of completed operations: their number, bytes and latency, in total and in the last seconds.
 
 Hosts' commands, backing stores and the replication link use the same counters, so that their latencies can be compared.
-They always count, and the data path calls only :meth:`OperationCounters.add`, once for each batch.
+They always count, and the data path calls only :meth:`OperationCounters.add`, once for each batch. A hung operation
+never completes, so those in flight are listed too.
 """
 
 from bisect import bisect_left
@@ -29,19 +30,23 @@ LATENCY_BUCKETS_SECONDS: Final = (
 """Upper bounds of the histogram buckets, from a page cache hit to the default command timeout of Linux."""
 RECENT_SECONDS: Final = 10.0
 """The greatest age of a recent operation. A mean since the start would hide a disk that has just become slow."""
+OVERDUE_SECONDS: Final = 1.0
+"""The age from which an operation in flight is reported as waiting."""
 _PERIOD_SECONDS: Final = RECENT_SECONDS / 2
 
 
 class OperationCounters:
     """The totals of one kind of operation. ``clock`` returns monotonic seconds."""
 
-    __slots__ = ("_clock", "_marks", "_period_end", "buckets", "total_bytes", "total_seconds")
+    __slots__ = ("_clock", "_marks", "_period_end", "buckets", "total_bytes", "total_seconds", "waiting")
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self.buckets = [0] * (len(LATENCY_BUCKETS_SECONDS) + 1)
         """Operations per latency bucket, not cumulative. The last bucket counts latencies above all bounds."""
         self.total_bytes = 0
         self.total_seconds = 0.0
+        self.waiting: dict[object, float] = {}
+        """The start of each operation in flight. Its owner, which may be any thread, adds and deletes it."""
         self._clock = clock
         self._period_end = -inf
         self._marks = (0, 0.0), (0, 0.0)  # the count and the seconds before the previous and the current period
@@ -66,6 +71,11 @@ class OperationCounters:
             self._start_period(now)
         count, seconds = self._marks[0]
         return self.count - count, self.total_seconds - seconds
+
+    def measure_wait(self, *other_starts: float) -> float:
+        """Return the age of the oldest operation among :attr:`waiting` and ``other_starts``, or 0 without any."""
+        starts = [*self.waiting.copy().values(), *other_starts]
+        return self._clock() - min(starts) if starts else 0.0
 
     def include(self, other: "OperationCounters") -> None:
         """Add the totals of ``other``."""

@@ -97,6 +97,7 @@ class FastPathUnit:
         if lu.batch_volume is None or not lu.batch_volume.submit_reads(extents, done):
             return False
         lu.tasks.add_batch(batch)
+        timing[0].waiting[batch] = timing[2]
         return True
 
     def submit_writes(self, batch: TaskBatch, writes: Sequence[tuple[int, Buffer]], *, fua: bool = False) -> bool:
@@ -106,6 +107,7 @@ class FastPathUnit:
         if not lu.submit_writes(writes, partial(self._on_batch_done, batch, timing, is_write=True), fua=fua):
             return False
         lu.tasks.add_batch(batch)
+        timing[0].waiting[batch] = timing[2]
         return True
 
     def submit_flush(self, batch: TaskBatch) -> bool:
@@ -119,6 +121,7 @@ class FastPathUnit:
         if not lu.batch_volume.submit_flush(done):
             return False
         lu.tasks.add_batch(batch)
+        timing[0].waiting[batch] = timing[2]
         return True
 
     def _on_batch_done(
@@ -135,6 +138,8 @@ class FastPathUnit:
         ``result`` is the data of each read, None for successful writes and flushes, or the error of the whole batch.
         """
         lu = self._lu
+        counters, length_bytes, since = timing
+        del counters.waiting[batch]
         if isinstance(result, _MEDIUM_ERRORS) and batch.command_count > 1 and is_write and not self._admits_writes():
             # The host has lost write access, so a retry could end in RESERVATION CONFLICT. That status promises that
             # nothing was written, but some of these writes may have been applied.
@@ -149,7 +154,6 @@ class FastPathUnit:
             batch.retry_individually()  # each retry is counted
             return
 
-        counters, length_bytes, since = timing
         counters.add(batch.command_count, length_bytes, since)
         if isinstance(result, Exception):
             batch.complete_each([end_task(lu, task, result) for task in lu.tasks.split_batch(batch)])

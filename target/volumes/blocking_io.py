@@ -31,11 +31,11 @@ class BlockingIo:
     def __init__(self, file: OpenFile, free_space: Callable[[int], None] | None) -> None:
         self._file = file
         self._free_space = free_space
-        self._reading_since: dict[int, float] = {}  # by worker thread: when its read started
+        self._reading_since = file.io_counters.reads.waiting  # by worker thread
+        self._writing_since = file.io_counters.writes.waiting
 
     def has_read_older_than(self, seconds: float) -> bool:
-        reads = self._reading_since.copy()
-        return bool(reads) and monotonic() - min(reads.values()) > seconds
+        return self._file.io_counters.reads.measure_wait() > seconds
 
     def pread(self, offset_bytes: int, length_bytes: int) -> Buffer:
         """Read a range. The usual case is one pread, which avoids zero-filling a buffer."""
@@ -76,7 +76,8 @@ class BlockingIo:
     def pwrite(self, data: Buffer, offset_bytes: int, *, durably: bool = False) -> None:
         write, step = (write_durably, len(data)) if durably else (os.pwrite, _MAX_FOLIO_BYTES)
         done = 0
-        started = monotonic()
+        thread = get_ident()
+        self._writing_since[thread] = started = monotonic()
         try:
             while done < len(data):
                 part = memoryview(data)[done : done + step]
@@ -84,6 +85,7 @@ class BlockingIo:
         except OSError as error:
             raise to_volume_error(error, self._file.path, writes=True, offset_bytes=offset_bytes + done) from error
         finally:
+            del self._writing_since[thread]
             self._file.changed_at = monotonic()
             if self._file.on_changed is not None:
                 self._file.note_change(offset_bytes, len(data))

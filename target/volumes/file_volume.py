@@ -377,12 +377,14 @@ class FileVolume(Volume):
 
     async def _flush_disk(self, number: int, can_block: bool) -> None:
         work = partial(self._losses.errors.run_and_check, partial(os.fdatasync, self.file.descriptor), OSError)
-        started = self.file.io_counters.clock()
+        counters = self.file.io_counters.flushes
+        counters.waiting[work] = started = self.file.io_counters.clock()
         try:
             await self._threads.run(work, writes=True, threads=self._flush_workers, can_block=can_block)
         finally:
+            del counters.waiting[work]
             self._losses.collect_errors()
-        self.file.io_counters.flushes.add(1, 0, started)
+        counters.add(1, 0, started)
         self._losses.on_flushed(number)
 
     def is_unmap_slow(self, *, is_first_piece: bool = False) -> bool:

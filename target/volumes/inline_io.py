@@ -166,8 +166,9 @@ class InlineIo:
 
         descriptor = self._file.descriptor
         pwrite = os.pwrite
+        counters = self._file.io_counters.writes
         self.is_writing = True
-        started = monotonic()
+        counters.waiting[self] = started = monotonic()
         switches = _voluntary_switches() if started < self._detect_stalls_until else None
 
         # Register the call with the monitor thread, which hands the loop over if the call blocks.
@@ -206,9 +207,10 @@ class InlineIo:
             if self._file.on_changed is not None:
                 for offset, length in ranges:
                     self._file.note_change(offset, length)
+            del counters.waiting[self]
             self.is_writing = False
 
-        self._file.io_counters.writes.add(1, 0, started)
+        counters.add(1, 0, started)
         if self._on_written is not None:
             self._on_written()
         return True

@@ -15,7 +15,7 @@ from math import inf
 from typing import Any, TypeAlias
 
 from storage_model.volume import Extent, InTransition, MediumFailure, SpaceExhausted, VolumeError
-from target.runtime.io_counters import IoCounters, OperationCounters
+from target.runtime.io_counters import OVERDUE_SECONDS, IoCounters, OperationCounters
 from target.volume import Volume
 
 log = logging.getLogger("pairvol.array")
@@ -98,6 +98,11 @@ class NetworkVolume(Volume):
         """True while new requests would be held instead of sent to the server."""
         return self._gate_error is None and (not self.is_open or bool(self._abandoned) or not self.has_lease())
 
+    @property
+    def has_overdue_request(self) -> bool:
+        kinds = self.io_counters.reads, self.io_counters.writes, self.io_counters.flushes
+        return any(each.measure_wait() >= OVERDUE_SECONDS for each in kinds)
+
     async def grow(self, size_bytes: int) -> None:
         """Grow the size served to hosts, at most to the size that the server last reported (``backing_bytes``)."""
         assert self.size_bytes <= size_bytes <= self.backing_bytes
@@ -153,8 +158,12 @@ class NetworkVolume(Volume):
         self, counters: OperationCounters, submit: Callable[[DoneCallback], object], deadline: float | None = None
     ) -> Any:
         """Like :meth:`_request`, but add the latency of a successful request to ``counters``."""
-        started = self._loop.time()
-        result = await self._request(submit, deadline)
+        key = object()
+        counters.waiting[key] = started = self._loop.time()
+        try:
+            result = await self._request(submit, deadline)
+        finally:
+            del counters.waiting[key]
         counters.add(1, 0, started)
         return result
 
@@ -169,9 +178,11 @@ class NetworkVolume(Volume):
             return False
 
         deadline = self._deadline()
-        started = self._loop.time()
+        key = object()
+        counters.waiting[key] = self._loop.time()
 
         def on_result(result: Any) -> None:
+            started = counters.waiting.pop(key)
             if not isinstance(result, ServerLost):
                 counters.add(1, 0, started)
                 done(result)

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from storage_model.options.sizes import format_bytes
-from target.api.array_report import NO_OPERATIONS, ArrayReport, IoReport, Operations, UnitReport
+from target.api.array_report import ArrayReport, IoReport, Operations, UnitReport
 from target.api.commands.status import Status
 from target.runtime.io_counters import RECENT_SECONDS
 from target.runtime.output.blocks import TITLE, Block, Paragraph, Styled, Table
@@ -73,7 +73,7 @@ def _list_hosts(replica: _Replica, before: _Replica | None) -> Iterator[tuple[st
 
 def _format_amount(now: Operations, before: Operations, seconds: float) -> str:
     """Return the commands and their bytes: as rates if ``seconds`` have passed since ``before``, else as totals."""
-    if now == NO_OPERATIONS:
+    if not now.count:
         return "-"
     count, length, suffix = now.count, now.total_bytes, ""
     if seconds > 0 and count >= before.count:  # otherwise the array has restarted
@@ -99,10 +99,17 @@ def _format_latencies(reports: Sequence[IoReport]) -> list[str]:
 
 
 def _format_latency(parts: Sequence[Operations]) -> str:
-    """Return the recent and the overall mean of ``parts``, such as ``61 ms (1.20 ms)``."""
-    if not (count := sum(each.count for each in parts)):
+    """Return the recent and the overall mean of ``parts``, such as ``61 ms (1.20 ms)``.
+
+    An overdue operation replaces the recent mean, which would hide it.
+    """
+    count = sum(each.count for each in parts)
+    if wait_seconds := max(each.waiting_seconds for each in parts):
+        recent = f"waiting for {wait_seconds:.0f} s"
+    elif count:
+        recent = _format_mean(sum(each.recent_seconds for each in parts), sum(each.recent_count for each in parts))
+    else:
         return "-"
-    recent = _format_mean(sum(each.recent_seconds for each in parts), sum(each.recent_count for each in parts))
     return f"{recent} ({_format_mean(sum(each.total_seconds for each in parts), count)})"
 
 

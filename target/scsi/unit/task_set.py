@@ -7,7 +7,7 @@ from typing import Final
 
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_task import TaskAttribute
-from target.scsi.unit.task import ABORTED_OUTCOME, ScsiTask, TaskBatch
+from target.scsi.unit.task import ABORTED_OUTCOME, ScsiTask, TaskBatch, Timing
 
 MAX_TASKS = 2048
 """Maximum number of tasks per LU; further commands get TASK SET FULL. Far larger than a CmdSN window."""
@@ -131,6 +131,10 @@ class TaskSet:
         """Remove a task if it was added by :meth:`add_stalled` or flagged by :meth:`mark_for_retry`."""
         if self.stalled.pop(id(task), None) is not None:
             self.remove(task)
+
+    def list_timings(self) -> list[Timing]:
+        """Return the timing of each read, write and flush of a host that is not in a batch."""
+        return [task.timing for task in self._tasks.values() if task.timing is not None]
 
     def find_blockers(self, task: ScsiTask) -> list[ScsiTask]:
         """Return the older tasks that must complete before ``task`` may start (SAM-5 8.7.2, 8.7.3).

@@ -18,6 +18,7 @@ def test_fencing_names_both_hosts_on_replicated_and_local_volumes(active_active_
 
     status = a.pairvol("status", "-v").stdout
     assert re.search(rf"(?m)^data +0x1 +iqn\S+:alder +1 +{KIND}\ndata +0xb +iqn\S+:birch +1 +-$", status), status
+    assert "2 registered, held by alder" in status and "-> port" not in status, status
 
     # A host is not told the keys and the I/O of the others.
     pairs[1][0].write(0, bytes(512))

@@ -2,6 +2,8 @@
 
 import asyncio
 import os
+import re
+import signal
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
@@ -17,10 +19,11 @@ from target.replication.data_path.holes import find_holes
 from target.testing.harness.processes import ChildProcess
 from target.testing.harness.waiting import wait_until
 from target.volumes.nbd_volume import MAX_UNFLUSHED_BYTES, NbdVolume, check_served_export
+from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS
 from tests.support.array_process import running_array
 from tests.support.disk_user import GOOD, DiskUser
 from tests.support.hand_written_sites import HandWrittenSites
-from tests.support.management import manage
+from tests.support.management import local_cli, manage
 from tests.support.snapshot_array import running
 from tests.support.volume_stacks import check_stack, each_stack
 
@@ -263,6 +266,32 @@ async def test_growth_erases_earlier_data_of_an_export_after_a_confirmation(serv
             await manage(a.state, "volume grow", name="db")
         assert (await manage(a.state, "volume grow", name="db", force=True))["size_bytes"] == 3 << 20
         assert server.file.read_bytes() == X.ljust(3 << 20, b"\0")
+
+
+@pytest.mark.parametrize("options", [(), ("--trace", "cdb")], ids=["fast path", "general path"])
+async def test_hung_server_shows_in_status_and_health_before_the_timeout(server, tmp_path, options):
+    await server.start("nbdkit", "file", server.file)
+    state = tmp_path / "state"
+    arguments = "--portal", "127.0.0.1:0", "--state-dir", str(state), "--volume", f"nbd={server.uri}", *options
+    async with running_array(tmp_path, *arguments) as array:
+        session = await array.connect()
+        await session.execute(0, *build_command("WRITE(10)", write=X))
+
+        async def is_reported():
+            return "disk_stalled" in [each["kind"] for each in (await manage(state, "health"))["findings"]]
+
+        os.kill(server.process.pid, signal.SIGSTOP)
+        try:
+            write = asyncio.ensure_future(session.execute(0, *build_command("WRITE(10)", write=Y)))
+            await wait_until(is_reported, within=REQUEST_TIMEOUT_SECONDS, what="the finding")
+            status = (await local_cli(state, "status", "-v")).output
+        finally:
+            os.kill(server.process.pid, signal.SIGCONT)
+
+        assert (await write).status == GOOD
+        assert re.findall(r"(commands|disk) at .* waiting for \d+ s", status) == ["commands", "disk"], status
+        assert "waiting" not in (await local_cli(state, "status", "-v")).output
+        await session.logout()
 
 
 async def test_volume_add_serves_an_export_and_replicates_one(server: Server, tmp_path: Path) -> None:

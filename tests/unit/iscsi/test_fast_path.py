@@ -229,8 +229,11 @@ def test_stalled_writes_are_counted_once(server_class: type[DeviceServer], disk:
             disk.freeze(unit)
             host.send(host.writes(0, bytes(PAGE)), host.writes(8, bytes(PAGE)), host.reads(0, lun=1))
             await host.receive_many(1)
+            counters = *unit.io_stats.hosts.values(), unit.volume.io_counters
+            assert (counters[0].writes.waiting or unit.tasks.list_timings()) and counters[1].writes.waiting
             disk.thaw()
             await host.receive_many(2)
+            assert not any(each.writes.waiting for each in counters)
             writes = unit.io_stats.sum_hosts().writes
             assert (writes.count, writes.total_bytes) == (2, 2 * PAGE)
 

@@ -313,7 +313,7 @@ class _Collector:
             size.add_metric(values, unit["size_bytes"])
             if unit["used_bytes"] is not None:
                 used.add_metric(values, unit["used_bytes"])
-            reserved.add_metric(values, bool(unit["reserved"]))
+            reserved.add_metric(values, bool(unit["holder"]))
             offline.add_metric(values, self._units[unit["lun"]].offline is not None)
             for key, family in io_stats:
                 family.add_metric(values, unit[key])

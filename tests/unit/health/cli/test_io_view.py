@@ -50,3 +50,8 @@ def test_second_status_shows_the_rates_of_a_host_at_the_peer():
     later = replace(BUSY, hosts=(HostReport("node1", replace(NODE, writes=Operations(210, 40960 + (2 << 20), 1))),))
     lines = format_plain(format_io(make_status(IDLE, later, 102.0), make_status(IDLE, BUSY)))
     assert lines[1] == "node1  paris  db      -     100 cmds/s, 1.0 MiB/s  0 cmds/s"
+
+
+def test_first_operation_that_hangs_shows_its_age():
+    unit = replace(BUSY, disk=IoReport(writes=Operations(waiting_seconds=12.3)))
+    assert "waiting for 12 s (-)" in format_plain(format_io(make_status(unit, None)))[-4]

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from initiator_shim.pair_client import send_pair_control
 from storage_model.options.address import Address
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PairControlOut, PairOption, PairOut, name_shim
@@ -180,11 +181,20 @@ async def test_page_shows_the_space_and_the_load_of_a_volume_and_the_link(tmp_pa
         await check_page(browser, "load", "good", "IOPS", "Throughput", "Latency", "Replication link")
         await browser.until_shown("#host-io tbody tr", "node1 berlin db – 24 commands, 3 MiB")
         latencies = await browser.evaluate("latencies.innerText")
-        for row in ("link, round trip", "commands at berlin", "disk at berlin", "disk at paris"):
-            assert re.search(rf"{row}\t.*\([\d.]+\s[µm]?s\)", latencies), latencies
+        for row in ("link, round trip: ", "commands at berlin\t", "disk at berlin\t", "disk at paris\t"):
+            assert re.search(rf"{row}.*\([\d.]+\s[µm]?s\)", latencies), latencies
         metrics = await browser.evaluate("fetch('metrics').then(response => response.text())")
         assert re.search('peer_disk_duration_seconds_count{direction="write",lun="0",volume="db"} [1-9]', metrics)
         assert not re.search("[PS]-VOL|PSU[ES]|stretched", await browser.evaluate("volumes.innerText"))
+
+        for action, fields, text, value in (
+            ("REGISTER", {"service_action_reservation_key": 1}, "1 registered, not reserved", 0),
+            ("RESERVE", {"reservation_key": 1, "pr_type": 1}, "reserved by node1", 1),
+        ):
+            assert not (await host.execute(0, *build_command(f"PERSISTENT RESERVE OUT/{action}", **fields))).status
+            await browser.until_shown("#volume-plots svg", text)
+            metrics = await browser.evaluate("fetch('metrics').then(response => response.text())")
+            assert f'pairvol_volume_reserved{{lun="0",volume="db"}} {value}' in metrics
 
         await browser.evaluate("plotted.value = 'idle'; plotted.dispatchEvent(new Event('change'))")
         await wait_until(partial(is_plotted, 0), within=DEADLINE_SECONDS, what="the plots of the idle volume")
