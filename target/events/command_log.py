@@ -20,10 +20,15 @@ from target.scsi.unit.logical_unit import LogicalUnit
 log = logging.getLogger("pairvol.management")
 
 _PUBLIC_ARGUMENTS = frozenset(
-    """action address addresses endpoints every fence file group groups keep mode near new_name owner point rate site
-    size snapshot source to volumes""".split()
+    """action address addresses at block ceph_conf ceph_user directory endpoints every fence file fingerprint group
+    groups hold host id identity keep lun mode nbd near new_name owner physical point quota rate rbd reads site size
+    snapshot source store to tuning user volumes wwid""".split()
 )
 """The arguments that are logged besides ``name`` and flags. Any other argument may be a secret."""
+_ACCOUNTS = frozenset({"chap_account", "mutual_account"})
+"""The arguments that are logged without their value."""
+_SWITCHES = frozenset({"chap", "mutual", "read_only", "writable"})
+"""The flags for which False changes a setting, and is not just the default."""
 _REFUSALS = {(refusal.sense_key, refusal.asc_ascq): refusal for refusal in Refusal}
 _ARBITRATION_ACTIONS = (PairOut.RESYNC, PairOut.SWAP_RESYNC, PairOut.WITHDRAW)
 _REFUSALS_OF_A_LOSER = (Refusal.MIRRORING, Refusal.EPOCH_CHANGED, Refusal.OWNED)
@@ -95,15 +100,24 @@ def get_subject(arguments: JsonObject) -> str:
 
 def describe_command(name: str, arguments: JsonObject) -> str:
     """Return a command with the arguments that cannot be secret: ``volume add db (size 1G, mode local)``."""
-    options = []
-    for key, value in arguments.items():
-        items = value if isinstance(value, list) else [value]
-        if value is True:
-            options.append(key)
-        elif value and key in _PUBLIC_ARGUMENTS and all(isinstance(item, str | int) for item in items):
-            text = " ".join(map(str, items))
-            options.append(key if "@" in text else f"{key} {text}")  # a URL may contain a password
+    options = [text for key, value in arguments.items() if (text := _describe_argument(key, value))]
     return _join(name, get_subject(arguments), options)
+
+
+def _describe_argument(key: str, value: object) -> str:
+    """Return an argument for the log, or "" if it was not given or may be a secret."""
+    if value is True or (value and key in _ACCOUNTS):
+        return key
+    if value is False:
+        return f"{key} off" if key in _SWITCHES else ""
+
+    if isinstance(value, dict):
+        value = [f"{setting}={each}" for setting, each in value.items()]
+    items = value if isinstance(value, list) else [value]
+    if key not in _PUBLIC_ARGUMENTS or not all(isinstance(item, str | int) for item in items):
+        return ""
+    text = " ".join(map(str, items))
+    return text and (key if "@" in text else f"{key} {text}")  # a URL may contain a password
 
 
 def _is_arbitration(unit: LogicalUnit, command: PairControlOut) -> bool:

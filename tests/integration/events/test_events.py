@@ -9,10 +9,12 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import closing
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 from unittest.mock import ANY
 
+import msgspec
 import pytest
 
 from initiator_shim.pair_client import PairCommandFailed, send_pair_control
@@ -21,7 +23,9 @@ from pairvol.testing import ArrayPair
 from storage_model.errors import UserError
 from storage_model.pair.timeouts import FIRST_CONTACT_SECONDS
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
+from target.api.command import CommandSpec
 from target.api.health_report import Kind
+from target.backup.model import protocol as vault_protocol
 from target.cli.commands.events import parse_since
 from target.events.command_log import describe_command
 from target.events.summary import summarize
@@ -211,6 +215,26 @@ def test_only_arguments_that_cannot_be_secret_are_logged() -> None:
     assert describe_command("volume set", {"name": "db", "mode": "local"}) == "volume set db (mode local)"
     assert describe_command("host set", {"name": "node1", "groups": ["shop"]}) == "host set node1 (groups shop)"
     assert describe_command("volume add", {"name": "a\nb"}) == r"volume add a\nb"
+
+
+def test_arguments_that_change_the_meaning_of_a_command_are_logged() -> None:
+    account = {"user": "u", "secret": "hidden"}
+    arguments = {"chap": False, "read_only": None, "mutual_account": account, "groups": [], "tuning": {"a": "1"}}
+    assert describe_command("set", arguments | {"lun": 0}) == "set (chap off, mutual_account, tuning a=1, lun 0)"
+
+
+def test_each_argument_of_a_changing_command_is_logged_or_known_to_be_secret() -> None:
+    modules = [path for path in (ROOT / "target").rglob("*.py") if "commands" in path.parts[-3:-1]]
+    names = [".".join(path.relative_to(ROOT).with_suffix("").parts) for path in modules]
+    specs = [each for name in names for each in vars(import_module(name)).values() if isinstance(each, CommandSpec)]
+    changing = [spec for spec in specs if not spec.is_read_only and spec not in vars(vault_protocol).values()]
+
+    missing = set()
+    for field in (each for spec in changing for each in msgspec.structs.fields(spec.request)):
+        samples = {bool: True, bool | None: False}
+        if describe_command("", {field.encode_name: samples.get(field.type, "x")}) == "":
+            missing.add(field.encode_name)
+    assert missing == {"ca", "certificate", "password", "private_key", "token"}
 
 
 def test_since_is_an_age_or_a_date() -> None:
