@@ -1,5 +1,6 @@
 """The log text for a change of a pair record: each changed property as ``old -> new``, then the cause."""
 
+from collections.abc import Collection
 from typing import NamedTuple
 
 from storage_model.nexus import shorten_name
@@ -36,12 +37,13 @@ class ChangeText(NamedTuple):
 
 
 def describe_change(
-    before: PairRecord, after: PairRecord, identity: PairIdentity, fault: str = ""
+    before: PairRecord, after: PairRecord, identity: PairIdentity, fault: str = "", leaving: Collection[str] = ()
 ) -> ChangeText | None:
     """Return a line such as ``PSUS -> COPY, epoch 2 -> 3: resync from the P-VOL``, or None if no property changed.
 
     ``fault`` is the cause of a suspension within an epoch. All other causes are derived from the records, so that both
-    arrays log the same cause although only one of them received the request.
+    arrays log the same cause although only one of them received the request. ``leaving`` has the serial numbers of the
+    arrays that have announced their stop to the other.
     """
     old = _properties(before, identity)
     new = _properties(after, identity)
@@ -49,7 +51,7 @@ def describe_change(
     if not changes:
         return None
 
-    cause = _find_cause(before, after, identity, fault)
+    cause = _find_cause(before, after, identity, fault, leaving)
     is_step = not cause and list(changes) == ["epoch"]
     cause = cause or "the arrays committed a new epoch"
     full = f"{', '.join(changes.values())}: {cause}"
@@ -90,10 +92,12 @@ def describe_owner_change(old: Owner | None, new: Owner | None, sites: SiteNames
     return f"owner {describe(old)} -> {describe(new)}"
 
 
-def _find_cause(before: PairRecord, after: PairRecord, identity: PairIdentity, fault: str) -> str:
+def _find_cause(
+    before: PairRecord, after: PairRecord, identity: PairIdentity, fault: str, leaving: Collection[str]
+) -> str:
     """Return the cause of a change, or "" for a new epoch that shows no operation."""
     if before.committed != after.committed:
-        return _epoch_cause(before, after.committed, identity.sites)
+        return _epoch_cause(before, after.committed, identity.sites, leaving)
     if before.state is not after.state:
         is_suspended = after.state is PairState.PSUE
         return f"{fault or 'unknown fault'}; mirroring is suspended" if is_suspended else "the copy is complete"
@@ -125,7 +129,7 @@ def _properties(record: PairRecord, identity: PairIdentity) -> dict[str, object]
     }
 
 
-def _epoch_cause(before: PairRecord, new: PairEpoch, sites: SiteNames) -> str:
+def _epoch_cause(before: PairRecord, new: PairEpoch, sites: SiteNames, leaving: Collection[str]) -> str:
     """Return text for the log that names the operation, such as a split or a resync, that led to the epoch ``new``.
 
     An epoch does not store its operation, so the first difference that matches names it. If this array missed epochs in
@@ -164,7 +168,9 @@ def _epoch_cause(before: PairRecord, new: PairEpoch, sites: SiteNames) -> str:
         kind = "resync" if new.p_serial == old.p_serial else "swap resync"
         return f"{'forced ' if new.is_forced else ''}{kind} from the {new.source.label}"
     if new.state is PairState.PSUE and (before.state is PairState.PAIR or is_handover(old, new)):
-        return f"handover to {sites.of(new.p_serial)}, because of a stop, a failed disk or a volume move at its peer"
+        stopping = [f"{sites.of(serial)} is stopping" for serial in leaving if serial != new.p_serial]
+        cause = stopping[0] if stopping else "of a stop, a failed disk or a volume move at its peer"
+        return f"handover to {sites.of(new.p_serial)}, because {cause}"
     if new.state is PairState.PSUS:
         return "the pair was split"
     if new.should_arm and not old.should_arm:

@@ -8,7 +8,7 @@ from target.api.health_report import Health, Kind, Level
 from target.events.history import EventHistory
 
 TRANSIENT_SECONDS = 10.0
-"""How long the findings that a normal ``volume add``, ``grow`` or ``remove`` causes must last to become an event."""
+"""How long the findings that a normal resync or volume command causes must last to become an event."""
 _TRANSIENT_KINDS = frozenset(
     {
         Kind.ONE_SITE_ONLY,
@@ -18,6 +18,7 @@ _TRANSIENT_KINDS = frozenset(
         Kind.ONLY_REPLICA,
         Kind.NOT_PROTECTED,
         Kind.QUORUM_BLOCKED,
+        Kind.RESYNC_IMAGE,
     }
 )
 _START_KINDS = _TRANSIENT_KINDS | {Kind.NOT_SERVED, Kind.SUSPENDED}

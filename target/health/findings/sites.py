@@ -269,6 +269,11 @@ def check_link(local: SiteFacts) -> Iterator[Finding]:
         return
 
     # Nothing shows whether a stopped peer has started again behind a cut link.
+    if link.has_peer_stopped and is_serving:
+        detail = "start its array, or check the link if that runs" + (link.down_reason and f" ({link.down_reason})")
+        yield Finding(Kind.LINK_DOWN, peer, "stopped", detail, link.since, site=peer)
+        return
+
     text = "stopped" if link.has_peer_stopped else "no answer"
     detail = "it has not connected since; " if link.has_peer_stopped else ""
     detail += f"it may be down, or {'cut off' if is_serving else 'serving alone'}"

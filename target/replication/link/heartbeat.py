@@ -37,6 +37,8 @@ class Heartbeat:
         """The sequence number of the latest heartbeat from the peer, or 0 if there is none."""
         self.is_peer_leaving = False
         """Whether that heartbeat has announced the handovers of a planned stop."""
+        self.is_leaving = False
+        """The same for this array's latest heartbeat."""
 
     def next_sequence(self) -> int:
         """Record that a heartbeat is being sent now, and return its sequence number.

@@ -349,7 +349,7 @@ class Replica:
         if self.is_fenced and before.committed.p_serial == self.identity.peer_serial:
             self.disk_health.set_fault()  # a swap has promoted a suspended S-VOL, so hand the P-VOL back
 
-        if change := describe_change(before, record, self.identity, fault):
+        if change := describe_change(before, record, self.identity, fault, self.peer.list_leaving(self.identity)):
             name = self.identity.name
             marks = EventMarks(
                 object_type="pair",

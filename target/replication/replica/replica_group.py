@@ -433,7 +433,10 @@ class ReplicaGroup(dict[str, Replica]):
                 if record.state in MIRRORED_STATES and (is_failover_ready(own) or not is_failover_ready(record))
             }
 
-        faults = dict.fromkeys(self, f"pair {name} in the same consistency group failed: {reason}") | {name: reason}
+        # Without a link, the first pair to notice has failed no more than the others.
+        is_link_loss = not any(each.is_connected for each in self.values())
+        shared = reason if is_link_loss else f"pair {name} in the same consistency group failed: {reason}"
+        faults = dict.fromkeys(self, shared) | {name: reason}
         await self._save_suspension(suspended, faults, must_be_durable=False)
 
     async def _save_suspension(

@@ -113,6 +113,23 @@ async def test_failover_is_listed_once_and_a_stop_differs_from_a_kill(tmp_path):
         stopped_at = time.time()
         await paris.stop()
         await until_listed(berlin, "link to paris is down: paris has stopped")
-        assert (await berlin.manage("health"))["summary"].startswith("paris: stopped")
+        health = await berlin.manage("health")
+        assert health["summary"].startswith("paris: stopped")
+        assert not re.search("site replace|may be down", str(health)), health
         after = [each.text for each in await list_lines(berlin) if each.time > stopped_at]
         assert not re.search("no answer|closed the connection|cannot be reached", " ".join(after)), after
+        for log in (berlin.log, paris.log):
+            assert "handover to berlin, because paris is stopping" in log
+
+
+def test_link_loss_is_not_blamed_on_the_first_pair_of_a_group(active_active_pair, caplog):
+    pair = active_active_pair
+    for name in ("db", "log"):
+        pair.a.pairvol("volume", "add", name, "1M", "--active-active", "--group", "shop")
+    pair.b.kill()
+
+    def list_suspensions():
+        return [each for each in caplog.messages if re.match("pair (db|log): .*mirroring is suspended", each)]
+
+    asyncio.run(wait_until(lambda: len(list_suspensions()) == 2, within=30, what="both suspensions"))
+    assert not any("consistency group failed" in each for each in list_suspensions()), list_suspensions()

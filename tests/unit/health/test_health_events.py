@@ -42,7 +42,7 @@ def test_volume_command_causes_an_event_only_if_it_is_stuck(samples, changes):
 @pytest.mark.parametrize(
     ("samples", "changes"),
     [
-        ([[*WAITING, Kind.WITNESS_UNUSABLE], WAITING, [Kind.COPYING], []], []),
+        ([[*WAITING, Kind.WITNESS_UNUSABLE], WAITING, [Kind.COPYING, Kind.RESYNC_IMAGE], []], []),
         ([WAITING] * TOO_LONG + [[]], ["starting -> AT RISK", "AT RISK -> HEALTHY"]),
         ([[Kind.DISK_FAILED]], ["starting -> AT RISK"]),
     ],
