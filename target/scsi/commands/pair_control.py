@@ -305,11 +305,18 @@ async def _execute_local_action(context: CommandContext, command: PairControlOut
     return TaskOutcome(transfer_length_bytes=length)
 
 
+class _FaultsDisabled(CheckCondition):
+    """The refusal of SET FAULTS. Its text is for the event, because the sense code would suggest an access rule."""
+
+    def __str__(self) -> str:
+        return "fault injection is disabled; it needs an array that runs with --allow-faults"
+
+
 def _set_faults(context: CommandContext, parameter_list: Buffer) -> None:
     faults = context.server.faults
     lun = context.lu.lun
     if not faults.allows_set_faults:
-        raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS)
+        raise _FaultsDisabled(SenseKey.ILLEGAL_REQUEST, AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS)
     try:
         faults.set_faults(lun, bytes(parameter_list).decode())
     except (UserError, UnicodeDecodeError) as error:

@@ -467,6 +467,7 @@ async def test_cli_fault_requires_allow_faults(tmp_path: Path) -> None:
             2,
             "pairvol: fault: fault injection is disabled; start the array with --allow-faults\n",
         )
+        assert "refused: fault injection is disabled; it needs an array that runs with --allow-faults" in array.log
     async with running_array(tmp_path, *ANY, "--volume", "64MiB", "--allow-faults") as array:
         session = await array.connect()
         assert (await cli(array, "fault", "0", "busy,times=1", "full")).returncode == 0
