@@ -273,25 +273,25 @@ class DiskCommands(ABC):
         """
         self._run_pr_out("REGISTER AND MOVE", key, new_key, to=to, unreg=unreg, aptpl=aptpl)
 
-    def pr_reserve(self, key: int, pr_type: ReservationType) -> None:
+    def pr_reserve(self, key: int, pr_type: ReservationType | str) -> None:
         """Create a persistent reservation. ``key`` is the one that this device has registered."""
-        self._run_pr_out("RESERVE", key, pr_type=pr_type)
+        self._run_pr_out("RESERVE", key, pr_type=_find_reservation_type(pr_type))
 
-    def pr_release(self, key: int, pr_type: ReservationType) -> None:
+    def pr_release(self, key: int, pr_type: ReservationType | str) -> None:
         """Release the persistent reservation. The registrations stay."""
-        self._run_pr_out("RELEASE", key, pr_type=pr_type)
+        self._run_pr_out("RELEASE", key, pr_type=_find_reservation_type(pr_type))
 
     def pr_clear(self, key: int) -> None:
         """Remove the persistent reservation and all registrations."""
         self._run_pr_out("CLEAR", key)
 
-    def pr_preempt(self, key: int, victim_key: int, pr_type: ReservationType) -> None:
+    def pr_preempt(self, key: int, victim_key: int, pr_type: ReservationType | str) -> None:
         """Remove the registrations of ``victim_key``. If that key holds the reservation, take it with ``pr_type``."""
-        self._run_pr_out("PREEMPT", key, victim_key, pr_type=pr_type)
+        self._run_pr_out("PREEMPT", key, victim_key, pr_type=_find_reservation_type(pr_type))
 
-    def pr_preempt_and_abort(self, key: int, victim_key: int, pr_type: ReservationType) -> None:
+    def pr_preempt_and_abort(self, key: int, victim_key: int, pr_type: ReservationType | str) -> None:
         """Preempt like :meth:`pr_preempt`, and abort the victim's commands."""
-        self._run_pr_out("PREEMPT AND ABORT", key, victim_key, pr_type=pr_type)
+        self._run_pr_out("PREEMPT AND ABORT", key, victim_key, pr_type=_find_reservation_type(pr_type))
 
     def _run_pr_out(self, action: str, key: int, action_key: int = 0, **fields: Any) -> None:
         keys = {"reservation_key": key, "service_action_reservation_key": action_key}
@@ -359,3 +359,8 @@ def _check_mode_field(field: ModeField) -> ModeField:
     if not isinstance(field, ModeField):
         raise UserError(f"field {field!r} must be a member of ModeField: {', '.join(ModeField.__members__)}")
     return field
+
+
+def _find_reservation_type(value: ReservationType | str) -> ReservationType | str:
+    """Return the type that a text names, and any other value as it is. Raises UserError for an unknown name."""
+    return next((each for each in ReservationType if isinstance(value, str) and each == value), value)

@@ -39,6 +39,13 @@ class PendingCommand(Future[Reply]):
     def __bool__(self) -> bool:
         raise UserError("a submitted command is neither true nor false", fix="test its result()")
 
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, str | int | bytes | bytearray | tuple | Reply):
+            raise UserError("a submitted command never equals a reply or a part of one", fix="use result().status")
+        return self is other
+
+    __hash__ = Future.__hash__
+
     def abort(self) -> TaskFunctionResponse:
         """Send ABORT TASK, even if the command has ended, and return the response. Raises SessionError.
 

@@ -402,3 +402,20 @@ def test_array_takes_names_in_place_of_codes(iscsi_array: IscsiArray) -> None:
     iscsi_array.port(1).alua = AccessState.STANDBY
     assert disk.request_sense() == "asymmetric access state changed"
     assert disk.send("READ(10)").sense == "2/04/0B"
+
+
+def test_submitted_command_refuses_the_comparison_with_a_status(iscsi_array: IscsiArray) -> None:
+    pending = iscsi_array.device().submit("READ(10)")
+    for other in ("GOOD", 0, pending.result()):
+        with pytest.raises(UserError, match=r"use result\(\)"):
+            assert pending != other
+    assert pending in {pending}
+
+
+def test_reservation_type_can_be_given_by_name(iscsi_array: IscsiArray) -> None:
+    disk = iscsi_array.device()
+    disk.pr_register(1)
+    with pytest.raises(UserError, match="not a name of ReservationType; use one of WRITE EXCLUSIVE, "):
+        disk.pr_reserve(1, "EXCLUSIVE")
+    disk.pr_reserve(1, "WRITE EXCLUSIVE")
+    assert disk.pr_read_reservation().pr_type == 1
