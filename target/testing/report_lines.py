@@ -4,13 +4,13 @@ A Linux host checks its paths every few seconds, and udev reads each disk after 
 would therefore show nothing else. The reduction has three steps:
 
 1. Repeated queries join their first line, as long as nothing else happens. A query with a known result loses weight.
-2. Adjacent equal lines become one *run*.
+2. Adjacent equal lines become one *run*. In a long report, they may differ in their blocks.
 3. Each weight gets a share of the report, so that a flood of one kind cannot push out another.
 """
 
 import math
 from bisect import bisect_right
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum
 from itertools import groupby
@@ -76,10 +76,10 @@ class Line:
 def shorten(all_lines: Iterable[Line]) -> list[str]:
     """Format at most ``MAX_LINES`` of the lines in order, with the seconds since the first, and mark each gap."""
     lines = sorted((line for line in all_lines if line.weight), key=lambda line: line.time)
-    runs = [
-        sorted((line for fold in folds for line in fold), key=lambda line: line.time)
-        for _, folds in groupby(_fold_queries(lines), key=lambda fold: _identify(fold[0]))
-    ]
+    folds = _fold_queries(lines)
+    runs = _join_runs(folds, lambda line: (_identify(line), line.blocks))
+    if len(runs) > _USUAL_LINES:
+        runs = _join_runs(folds, _identify)
     shown = _select(runs)
 
     times = [line.time for line in lines]
@@ -91,6 +91,13 @@ def shorten(all_lines: Iterable[Line]) -> list[str]:
         else:
             formatted.append(f"{'...':>7}  omitted lines: {sum(map(len, section))}")
     return formatted
+
+
+def _join_runs(folds: Sequence[Sequence[Line]], identify: Callable[[Line], Hashable]) -> list[list[Line]]:
+    return [
+        sorted((line for fold in adjacent for line in fold), key=lambda line: line.time)
+        for _, adjacent in groupby(folds, key=lambda fold: identify(fold[0]))
+    ]
 
 
 def _identify(line: Line) -> Hashable:

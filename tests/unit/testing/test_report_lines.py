@@ -54,3 +54,9 @@ def test_slow_command_is_not_merged_with_quick_ones() -> None:
 def test_result_that_follows_an_event_shows_its_time() -> None:
     lines = [Line(0, "", "READ", end_time=math.inf), Line(1, "", "WRITE", end_time=1.02), Line(1.01, "", "failover")]
     assert list_texts(lines) == ["READ", "WRITE; took 0.020 s, until 1.020", "failover"]
+
+
+def test_only_a_long_report_merges_writes_to_different_blocks() -> None:
+    writes = [Line(time, "", "WRITE", f"LBA {time // 2}", weight=Weight.MINOR) for time in range(100)]
+    assert list_texts(writes[:3]) == ["WRITE (2 times)  LBA 0", "WRITE  LBA 1"]
+    assert list_texts(writes) == ["WRITE (100 times)  the last at LBA 49"]
