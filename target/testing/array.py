@@ -30,7 +30,7 @@ from target.emulator.faults.syntax import parse_fault
 from target.iscsi.request_history import RequestRecord
 from target.iscsi.trace_output import Trace
 from target.testing.addresses import publishing
-from target.testing.crash_states import WriteLog, recording_writes
+from target.testing.crash_states import Recording, WriteLog
 from target.testing.faults import InjectedFault, Option, UnusedFaultWarning, format_fault
 
 _HOST_PREFIX = "iqn.2026-11.org.pairvol:"
@@ -374,7 +374,7 @@ class IscsiArray:
 
         The present data counts as durable. Raises UserError for a replicated volume, and VolumeError if a store fails.
         """
-        return recording_writes(self.thread, self._testbed)
+        return Recording(self.thread, self._testbed)
 
     def snapshot(self) -> "Snapshot":
         """Take a snapshot of all volumes at one instant. It has every completed write, whether flushed or not.

@@ -1,11 +1,11 @@
 """A test's record of a workload, and the states in which a power cut could have left its volumes. [IO]"""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, NoReturn
 
 from storage_model.errors import UserError
 from storage_model.process.loop_thread import LoopThread
@@ -37,8 +37,28 @@ class RecordedWrite(NamedTuple):
         return f"write {self.number} ({self.name}, LUN {self.lun}, LBA {self.lba}+{self.blocks})"
 
 
+class Recording(AbstractContextManager["WriteLog"]):
+    """The ``with`` block of :meth:`IscsiArray.record_writes`. Used as a :class:`WriteLog`, it raises UserError."""
+
+    def __init__(self, thread: LoopThread, testbed: Testbed) -> None:
+        self._block = _recording_writes(thread, testbed)
+
+    def __enter__(self) -> "WriteLog":
+        return self._block.__enter__()
+
+    def __exit__(self, *details: Any) -> bool | None:
+        return self._block.__exit__(*details)
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name.startswith("_") or not hasattr(WriteLog, name):
+            raise AttributeError(name)
+        raise UserError(
+            f"{name} needs the log of a recording", fix="run the workload in: with array.record_writes() as log"
+        )
+
+
 @contextmanager
-def recording_writes(thread: LoopThread, testbed: Testbed) -> Iterator["WriteLog"]:
+def _recording_writes(thread: LoopThread, testbed: Testbed) -> Iterator["WriteLog"]:
     """Record the array of ``testbed`` during the block. Raises UserError, or VolumeError if a store fails."""
     try:
         recorder = thread.run(testbed.start_recording())

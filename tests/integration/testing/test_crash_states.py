@@ -484,3 +484,8 @@ def test_misuse_is_refused(iscsi_array, disk):
 def test_site_of_a_pair_cannot_record(active_active_pair):
     with pytest.raises(UserError, match="shared with another array"), active_active_pair.a.record_writes():
         pass
+
+
+def test_recording_without_its_block_names_the_fix(iscsi_array):
+    with pytest.raises(UserError, match=r"with array.record_writes\(\) as log"):
+        iscsi_array.record_writes().crash_states()
