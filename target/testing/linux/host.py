@@ -373,7 +373,11 @@ def _list_words(command: Sequence[StrPath | int]) -> list[str]:
 
 
 def _describe(command: CommandLine) -> str:
-    return abbreviate(command if isinstance(command, str) else format_command("{:option}", _list_words(command)))
+    if isinstance(command, str):
+        return abbreviate(command)
+    # Quoting would turn a whole script into octal escapes for its line breaks.
+    words = [abbreviate(word) if "\n" in word else word for word in _list_words(command)]
+    return abbreviate(format_command("{:option}", words))
 
 
 def _decode(result: "subprocess.CompletedProcess[bytes]") -> "subprocess.CompletedProcess[str]":

@@ -80,6 +80,11 @@ def test_failure_names_the_host_the_status_and_the_output(host):
     assert (missing.returncode, missing.stderr) == (127, "no-such-program: No such file or directory\n")
 
 
+def test_failure_of_a_script_in_a_list_is_readable(host):
+    with pytest.raises(CommandFailed, match="host alpha: sh -c 'cd /; exit 3': exit 3$"):
+        host.run(["sh", "-c", "\n  cd /\n  exit 3\n"])
+
+
 def test_timeout_kills_the_command_and_its_children(host):
     with pytest.raises(TimeoutError, match=r"killed after 2 s\nstarted"):
         host.run("echo started; timeout 4711 sleep 4711 & trap '' TERM; sleep 4711", timeout=2)
