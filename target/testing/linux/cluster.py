@@ -16,6 +16,7 @@ from textwrap import dedent
 from typing import Literal, Protocol, TypeVar
 
 from storage_model.errors import PairvolError, UserError
+from storage_model.shell import format_command
 from target.api.commands.status import HEALTH, HealthRequest
 from target.api.health_report import Level
 from target.testing.linux.cluster_files import DATA_DEVICE, GROUP, format_corosync_conf, format_resources
@@ -303,12 +304,16 @@ def _add_host(node: LinuxHost) -> str:
 
 def _enable_units(node: LinuxHost, *units: str) -> None:
     """Start units now and at each boot. An error shows their log."""
-    names, filters = " ".join(units), " ".join(f"-u {unit}" for unit in units)
     # Each reload of systemd and each update of the SysV links would take up to a second.
-    node.run(f"""
-        SYSTEMCTL_SKIP_SYSV=1 systemctl enable --quiet --no-reload {names}
-        systemctl start {names} || {{ journalctl --no-pager --lines=20 {filters}; exit 1; }}
-    """)
+    script = format_command(
+        """
+        SYSTEMCTL_SKIP_SYSV=1 systemctl enable --quiet --no-reload {units}
+        systemctl start {units} || {{ journalctl --no-pager --lines=20 {filters:option}; exit 1; }}
+        """,
+        units=units,
+        filters=[f"--unit={unit}" for unit in units],
+    )
+    node.run(script)
 
 
 def _start_pacemaker(node: LinuxHost) -> None:
