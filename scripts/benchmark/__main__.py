@@ -171,7 +171,7 @@ def _print_row(row: Row, result: Result) -> None:
     limit = "" if row.limit is None else f"  limit {row.limit:g}{', missed' * is_missed(row, result)}"
     figures = f"{result.iops:8.0f}{result.median_us:11.0f}{result.p99_us:9.0f}{result.reference_iops:11.0f}"
     print(f"{row.run!s:62}{figures}{result.ratio:7.2f}{limit}", flush=True)
-    if row.reference is not None and row.reference.volume is not Volume.TGT:
+    if row.reference is not None and row.reference.volume not in (Volume.TGT, Volume.DURABLE_TGT):
         print(f"    relative to {row.reference}", flush=True)
     if result.qemu_iops is not None:
         print(f"{'    relative to QEMU':90}{result.qemu_iops:11.0f}{result.qemu_ratio:7.2f}", flush=True)
@@ -240,7 +240,7 @@ async def _measure_workloads(
     figures = {}
     for name, experiment in workloads.EXPERIMENTS.items():
         if name in names:
-            count = 1 if name == "installation" else rounds  # building it takes minutes
+            count = 1 if name in ("installation", "memory") else rounds  # adding their volumes takes long
             repeated = _repeat(experiment, count, select_medians)
             figures[name] = await _run_experiment(name, repeated, setup, other_build, dict)
     return workloads.Workloads(times, figures)

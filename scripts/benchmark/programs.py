@@ -192,6 +192,7 @@ async def tgt(
     *,
     wrapper: Sequence[str] = (),
     is_thin: bool = False,
+    is_durable: bool = False,
 ) -> AsyncIterator[str]:
     """Run tgtd with one volume, and yield the volume's URL. Raises ProcessFailed or WaitTimeout."""
     # A private control socket avoids the system's tgtd. Its path is relative, because it is limited to 107 bytes.
@@ -206,7 +207,8 @@ async def tgt(
     try:
         await wait_until(lambda: tgtadm("--mode=system --op=show"), what="tgtd", retry_on=(ProcessFailed,))
         await tgtadm(f"--mode=target --op=new --tid=1 --targetname={_TGT_TARGET}")
-        await tgtadm(f"--mode=logicalunit --op=new --tid=1 --lun=1 --bstype={store_type} -b", backing_store)
+        flags = "--bsoflags=sync" if is_durable else ""
+        await tgtadm(f"--mode=logicalunit --op=new --tid=1 --lun=1 --bstype={store_type} {flags} -b", backing_store)
         if is_thin:
             await tgtadm("--mode=logicalunit --op=update --tid=1 --lun=1 --params=thin_provisioning=1")
         await tgtadm("--mode=target --op=bind --tid=1 --initiator-address=ALL")

@@ -97,7 +97,7 @@ class Report:
     def environment_table(self) -> str:
         parts = {
             "background work": self.background_origin,
-            "PostgreSQL, quorum disk, initial copy, large installation": self.workloads_origin,
+            "PostgreSQL, quorum disk, initial copy, large installation, memory": self.workloads_origin,
             "loads, distant sites": self.origin,
         }
         lines = ([name, origin.commit, origin.environment] for name, origin in parts.items())
@@ -133,6 +133,7 @@ PAGE_PARTS: dict[str, Callable[[Report], str]] = {
     "bench-read-modes": _show_experiment("reads"),
     "bench-initial-copy": _show_experiment("initial_copy"),
     "bench-installation": _show_experiment("installation"),
+    "bench-memory": _show_experiment("memory"),
     "bench-timeline": _link_timeline,
     "bench-background-work": Report.impact_table,
     "bench-background-costs": lambda report: _figure_table(report.background.figures),

@@ -22,8 +22,10 @@ class Volume(StrEnum):
     """
 
     TGT = "tgt"
+    DURABLE_TGT = "tgt, O_SYNC"
     QEMU = "QEMU"
-    UNREPLICATED = "unreplicated"
+    UNREPLICATED = "unreplicated, cached"
+    DURABLE = "unreplicated, durable"
     CLUSTER = "cluster"
     CLUSTER_WITHOUT_SHIM = "cluster, without the shim"
     P_VOL = "primary"
@@ -98,7 +100,8 @@ class Row:
 
 
 def _versus_tgt(volume: Volume, load: Load, limit: float | None = None) -> Row:
-    return Row(Run(volume, load), Run(Volume.TGT, load), limit)
+    reference = Volume.DURABLE_TGT if volume is Volume.DURABLE else Volume.TGT
+    return Row(Run(volume, load), Run(reference, load), limit)
 
 
 def _versus_tgt_and_qemu(volume: Volume, load: Load) -> Row:
@@ -123,6 +126,9 @@ ROWS = (
     _versus_tgt(Volume.UNREPLICATED, _RESERVED_WRITE),
     _versus_tgt(Volume.UNREPLICATED, replace(_RESERVED_READ, span=2 * GIB, is_uncached=True)),
     _versus_tgt(Volume.UNREPLICATED, _COMMIT),
+    _versus_tgt(Volume.DURABLE, _RESERVED_WRITE),
+    _versus_tgt(Volume.DURABLE, _LONE_WRITE),
+    _versus_tgt(Volume.DURABLE, _FILE_COPY),
     _versus_tgt_and_qemu(Volume.CLUSTER, _RESERVED_READ),
     _versus_tgt_and_qemu(Volume.CLUSTER, _RESERVED_WRITE),
     _versus_tgt_and_qemu(Volume.CLUSTER, _COMMIT),
@@ -146,7 +152,7 @@ ROWS = (
 
 CHART_RUNS = {
     Run(Volume.UNREPLICATED, _RESERVED_READ): "Unreplicated read",
-    Run(Volume.UNREPLICATED, _RESERVED_WRITE): "Unreplicated write",
+    Run(Volume.UNREPLICATED, _RESERVED_WRITE): "Unreplicated write, cached",
     Run(Volume.CLUSTER, _RESERVED_READ): "Cluster read",
     Run(Volume.CLUSTER, _RESERVED_WRITE): "Cluster write",
     Run(Volume.CLUSTER, _COMMIT): "Cluster write + flush, depth 1",

@@ -117,13 +117,15 @@ class Servers:
         image = directory / "data.vol"
         enter = self._stack.enter_async_context
         match volume:
-            case Volume.TGT:
-                return {volume: await enter(tgt(directory, create_sparse(image)))}
+            case Volume.TGT | Volume.DURABLE_TGT:
+                is_durable = volume is Volume.DURABLE_TGT
+                return {volume: await enter(tgt(directory, create_sparse(image), is_durable=is_durable))}
             case Volume.QEMU:
                 images = create_sparse(image), create_sparse(image.with_stem("copy"))
                 return {volume: await enter(replicating_qemu(directory, *images))}
-            case Volume.UNREPLICATED:
-                options = "--portal=127.0.0.1:0", f"--volume={VOLUME_BYTES},file={image}"
+            case Volume.UNREPLICATED | Volume.DURABLE:
+                cache = ",write-cache=off" if volume is Volume.DURABLE else ""
+                options = "--portal=127.0.0.1:0", f"--volume={VOLUME_BYTES},file={image}{cache}"
                 array = await enter(running(build.select(ArrayProgram(directory, *options, name="array"))))
                 return {volume: array.urls[0]}
             case Volume.CLUSTER | Volume.CLUSTER_WITHOUT_SHIM:

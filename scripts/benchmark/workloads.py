@@ -20,6 +20,7 @@ from scripts.benchmark.measured_sites import (
     time_command,
     wait_for_state,
 )
+from scripts.benchmark.memory import memory
 from scripts.benchmark.rows import CACHED_BYTES, KIB, MIB, Load
 from target.demo.disk import DemoDisk
 
@@ -107,5 +108,5 @@ async def reads(setup: Setup) -> Figures:
 
 
 EXPERIMENTS: dict[str, Callable[[Setup], Awaitable[Figures]]] = {
-    experiment.__name__: experiment for experiment in (quorum, reads, initial_copy, installation)
+    experiment.__name__: experiment for experiment in (quorum, reads, initial_copy, installation, memory)
 }

@@ -82,7 +82,7 @@ def test_other_build_runs_without_the_modules_of_this_checkout(tools: None, tmp_
     array.write_text(f'#!/bin/sh\necho "[$PYTHONPATH]" >{tmp_path}/path\nexec {sys.executable} -m target "$@"\n')
     array.chmod(0o755)
     options = f"--directory={tmp_path}", f"--json={results}", f"--against={tmp_path}"
-    bench = sys.executable, "-m", "scripts.benchmark", *SHORT, *options, "--only", "unreplicated: write + flush"
+    bench = sys.executable, "-m", "scripts.benchmark", *SHORT, *options, "--only", "unreplicated, cached: write + flush"
     subprocess.run(["env", f"PYTHONPATH={ROOT}", *bench], check=True, timeout=300)
     (result,) = Report.load(results).rows.values()
     assert result.other_build_iops is not None and result.qemu_iops is None
