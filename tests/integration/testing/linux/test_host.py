@@ -81,7 +81,7 @@ def test_failure_names_the_host_the_status_and_the_output(host):
 
 
 def test_failure_of_a_script_in_a_list_is_readable(host):
-    with pytest.raises(CommandFailed, match="host alpha: sh -c 'cd /; exit 3': exit 3$"):
+    with pytest.raises(CommandFailed, match=r"host alpha: sh -c 'cd /; exit 3': exit 3$"):
         host.run(["sh", "-c", "\n  cd /\n  exit 3\n"])
 
 
