@@ -104,10 +104,12 @@ async def test_follow_prints_each_new_event_once(tmp_path: Path) -> None:
     assert process.stdout is not None
     try:
         async with asyncio.timeout(TIMEOUT_SECONDS):
-            await process.stdout.readline()
+            output = await process.stdout.readline()
             await manage(sites.b.state, "config reload")
-            output = await process.stdout.readuntil(b": completed")
-        assert output.count(b"array starting") == 1, "the first line had the start of the other array"
+            output += await process.stdout.readuntil(b": completed")
+        # The two starts share a line unless another event came between them.
+        starts = b"".join(line for line in output.splitlines() if b"array starting" in line)
+        assert sorted(re.findall(rb"array \d+", starts)) == [b"array 30095", b"array 30096"]
         assert output.count(b"configuration reloaded") == 1 and b"connecting to" not in output
     finally:
         process.kill()
