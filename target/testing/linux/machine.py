@@ -4,6 +4,7 @@ import itertools
 import marshal
 import os
 import re
+import select
 import signal
 import socket
 import subprocess
@@ -23,6 +24,7 @@ from target.testing.report_lines import Weight
 BOOT_SECONDS = 180.0
 """The limit for a boot on a very busy machine."""
 _CONSOLE_LINES = 12
+_PIPE_BYTES = 65536
 _TERMINAL_CONTROL = re.compile(r"\x1b(\[[^a-zA-Z]*.|\][^\a\\]*.)")
 _KERNEL_WEIGHTS = {agent.KERNEL_WARNING: Weight.NOTABLE, agent.KERNEL_INFO: Weight.MINOR}
 _MARSHAL_VERSION = 2  # every Python reads it
@@ -104,6 +106,9 @@ class Machine:
         self._recorder = recorder
         self._boot_ended = threading.Event()
         self._console: deque[str] = deque(maxlen=_CONSOLE_LINES)
+        self._console_rest = b""
+        self._console_lock = threading.Lock()
+        self._has_panicked = False
         self._commands: dict[int, Command] = {}
         self._numbers = itertools.count(1)
         self._send_lock = threading.Lock()
@@ -113,7 +118,10 @@ class Machine:
         with serial:
             channels = ["con=null", "con0=null,fd:2", "ssl=null", "ssl0=fd:0,fd:1"]
             self._process = spawn(channels, stdin=serial, stdout=serial, stderr=subprocess.PIPE)
-        self._console_reader = threading.Thread(target=self._read_console, name="Linux console", daemon=True)
+        assert self._process.stderr is not None
+        self._console_pipe = self._process.stderr
+        os.set_blocking(self._console_pipe.fileno(), False)
+        self._console_reader = threading.Thread(target=self._follow_console, name="Linux console", daemon=True)
         self._serial_reader = threading.Thread(target=self._read_serial, name="Linux agent", daemon=True)
         self._console_reader.start()
         self._serial_reader.start()
@@ -180,6 +188,8 @@ class Machine:
                     elif kind in _KERNEL_WEIGHTS:
                         self._recorder.add(f"kernel: {data.decode(errors='replace')}", _KERNEL_WEIGHTS[kind])
                     elif command := self._commands.get(number):
+                        if kind == agent.EXIT:  # a test may fail at once, and its report needs the kernel's errors
+                            self._read_console()
                         command.receive(kind, data)
                         if command.ended.is_set():
                             del self._commands[number]
@@ -187,6 +197,7 @@ class Machine:
             self._process.kill()
             self._process.wait()
             self._console_reader.join()
+            self._console_pipe.close()
             if not self._is_killed:
                 self._recorder.add("the kernel has stopped")
 
@@ -195,18 +206,31 @@ class Machine:
             for command in list(self._commands.values()):
                 command.end(None)
 
-    def _read_console(self) -> None:
-        assert self._process.stderr is not None
-        has_panicked = False  # a long stack trace follows
-        with self._process.stderr as console:
-            for line in console:
-                if not (text := _TERMINAL_CONTROL.sub("", line.decode(errors="replace")).strip()):
-                    continue
-                is_news = self.has_booted and not has_panicked
-                self._recorder.add(f"kernel: {text}", Weight.NOTABLE if is_news else Weight.DETAIL)
-                if not has_panicked:
-                    self._console.append(text)
-                    has_panicked = text.startswith("Kernel panic")
+    def _follow_console(self) -> None:
+        poll = select.poll()
+        poll.register(self._console_pipe, select.POLLIN)
+        while poll.poll() and self._read_console():
+            pass
+
+    def _read_console(self) -> bool:
+        """Record the lines that have arrived, without a wait. Return False at the end of the console."""
+        with self._console_lock:
+            try:
+                data = os.read(self._console_pipe.fileno(), _PIPE_BYTES)
+            except BlockingIOError:
+                return True
+            *lines, self._console_rest = (self._console_rest + (data or b"\n")).split(b"\n")
+            for line in lines:
+                if text := _TERMINAL_CONTROL.sub("", line.decode(errors="replace")).strip():
+                    self._record_console_line(text)
+        return bool(data)
+
+    def _record_console_line(self, text: str) -> None:
+        is_news = self.has_booted and not self._has_panicked
+        self._recorder.add(f"kernel: {text}", Weight.NOTABLE if is_news else Weight.DETAIL)
+        if not self._has_panicked:  # a long stack trace follows a panic
+            self._console.append(text)
+            self._has_panicked = text.startswith("Kernel panic")
 
     def _quote_console(self) -> str:
         return f"its last messages: {' | '.join(self._console) or 'none'}"
