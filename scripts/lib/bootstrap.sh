@@ -4,11 +4,11 @@
 
 pairvol_say() { printf 'pairvol: %s\n' "$*" >&2; }
 
-# Prints the path of PYTHON, or else of the first interpreter that is new enough. The distribution's comes first,
-# because its profile-guided build is a quarter faster than what version managers compile.
+# Prints the path of PYTHON, or else of Python 3.15, or else of the first interpreter that is new enough. Of those, the
+# distribution's comes first, because its profile-guided build is a quarter faster than what version managers compile.
 # Each candidate is run, because a pyenv shim can exist and still fail.
 pairvol_base_python() (
-    set -- /usr/bin/python3 python3 python3.11 python3.12 python3.13 python3.14 python3.15
+    set -- python3.15 /usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11
     [ -z "${PYTHON:-}" ] || set -- "$PYTHON"
     for candidate; do
         if "$candidate" -I -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; then

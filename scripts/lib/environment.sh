@@ -5,7 +5,7 @@
 #   "$PAIRVOL_PYTHON" -m target --help  # the environment's interpreter; its bin/ is also first on PATH
 #
 # Sets PAIRVOL_ROOT, PAIRVOL_CACHE and, after pairvol_venv, PAIRVOL_PYTHON. Reads:
-#   PYTHON          the interpreter (3.11 or later) that creates the environment
+#   PYTHON          the interpreter (3.11 or later) that creates the environment; by default 3.15, if it is installed
 #   PAIRVOL_VENV    the location of the environment, instead of <checkout>/.venv
 # It writes only to the environment and to PAIRVOL_CACHE. Messages go to stderr.
 
@@ -54,6 +54,13 @@ pairvol_provide_conda_tool() {
     command -v micromamba >/dev/null || { pairvol_say "this check needs $1 or micromamba on PATH" && exit 2; }
     pairvol_say "installing $1 into $prefix (first run only)"
     micromamba create -q -y -p "$prefix" -c conda-forge "$1=$2"
+}
+
+# Makes pairvol_venv provide a second environment, with the distribution's Python. The bindings of Ceph and libnbd exist
+# only for that, and scripts/install uses it.
+pairvol_use_distribution_python() {
+    export PYTHON=/usr/bin/python3
+    PAIRVOL_VENV="${PAIRVOL_VENV%-distribution}-distribution"
 }
 
 # Succeeds if the environment works and, if PYTHON is set, was created by that interpreter's installation.

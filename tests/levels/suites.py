@@ -16,6 +16,7 @@ class Suite(StrEnum):
     # .ci/run
     SYSTEM = auto()
     FAILOVER = auto()
+    BINDINGS = auto()
 
     # scripts/check-release
     FAULTS = auto()
@@ -45,6 +46,10 @@ PREFIXES = {
         f"{_FIXTURE}::test_thawed_owner",
         f"{_FIXTURE}::test_no_fault_so_far",
         f"{_FIXTURE}::test_planned_stop",
+    ),
+    Suite.BINDINGS: (
+        "tests/integration/volumes/test_nbd_volume.py",
+        "tests/integration/management/test_missing_addresses.py::test_copy_on_another_machine_opens_no_export",
     ),
     Suite.FAULTS: (
         f"{_FIXTURE}::test_service_leaves_an_isolated_site",
