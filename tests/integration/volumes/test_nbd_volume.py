@@ -282,6 +282,7 @@ async def test_hung_server_shows_in_status_and_health_before_the_timeout(server,
 
         os.kill(server.process.pid, signal.SIGSTOP)
         try:
+            os.waitid(os.P_PID, server.process.pid, os.WSTOPPED | os.WNOWAIT)  # until then, a thread could still reply
             write = asyncio.ensure_future(session.execute(0, *build_command("WRITE(10)", write=Y)))
             await wait_until(is_reported, within=REQUEST_TIMEOUT_SECONDS, what="the finding")
             status = (await local_cli(state, "status", "-v")).output
