@@ -121,7 +121,8 @@ def test_each_suite_runs_once_in_the_release_check_or_is_a_campaign() -> None:
 
 
 def test_ci_runs_the_quick_tests_the_system_tests_and_a_failover() -> None:
-    assert set(list_suites(*(stage.command for stage in stages.CI))) == {Suite.QUICK, Suite.SYSTEM, Suite.FAILOVER}
+    suites = set(list_suites(*(stage.command for stage in stages.CI)))
+    assert suites == {Suite.QUICK, Suite.SYSTEM, Suite.BINDINGS, Suite.FAILOVER}
 
 
 @pytest.mark.slow
