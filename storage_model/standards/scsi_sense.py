@@ -186,7 +186,7 @@ def _reject_unknown_name(text: str) -> None:
     if not is_status and not is_word:
         raise UserError(
             f"{text!r} is not a known sense code{did_you_mean(text, names)}",
-            fix="give its full name, as a reply prints it, or its number, such as '3/11/04'",
+            fix="give its number, such as '3/11/04', or its full name as a reply prints it",
         )
 
 
