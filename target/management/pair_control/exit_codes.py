@@ -5,9 +5,12 @@ numbers have a meaning. Their errors therefore use numbers above 220, never the 
 """
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from storage_model.pair.states import PairRole, PairState, Refusal
-from storage_model.protocol.pair_status import PairStatus
+
+if TYPE_CHECKING:  # --help needs this module, and the import of construct would take most of its time
+    from storage_model.protocol.pair_status import PairStatus
 
 OK = 0
 NOT_REACHED = 1
@@ -71,7 +74,7 @@ _STATE_DIGITS = {PairState.COPY: 2, PairState.PAIR: 3, PairState.PSUS: 4, PairSt
 _PDUB = 6
 
 
-def volchk_exit_code(statuses: Sequence[PairStatus], *, with_state: bool) -> int:
+def volchk_exit_code(statuses: Sequence["PairStatus"], *, with_state: bool) -> int:
     """Return the exit status of ``pairvolchk``: 1 for SMPL, 2 for P-VOL, 3 for S-VOL, EX_ENQVOL for mixed roles.
 
     With ``with_state`` it is 11 for SMPL, 22-26 for a P-VOL and 32-36 for an S-VOL, in the order COPY, PAIR, PSUS,

@@ -57,7 +57,7 @@ def test_scratch_array_imports_neither_replication_nor_management_commands() -> 
 def test_overview_imports_no_command(option: str) -> None:
     program = "import atexit, sys, target.__main__ as cli; atexit.register(lambda: print(*sys.modules)); cli.main()"
     modules = list_modules(program, option)
-    assert "target.cli.table" in modules and modules.isdisjoint({"target.cli.commands", "asyncio"})
+    assert "target.cli.table" in modules and modules.isdisjoint({"target.cli.commands", "asyncio", "construct"})
 
 
 def test_status_does_not_look_up_the_version() -> None:
