@@ -251,6 +251,10 @@ class ChildProcess:
             self._drain.cancel()
             await asyncio.gather(self._drain, return_exceptions=True)
 
+        # In Python 3.15, wait() returns while a descendant still holds the pipes, and Process has no close().
+        if transport := getattr(self._process, "_transport", None):
+            transport.close()
+
 
 async def end_all(children: Iterable[ChildProcess]) -> None:
     """Terminate all children concurrently, ignoring errors."""

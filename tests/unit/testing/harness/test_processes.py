@@ -115,3 +115,11 @@ def _runs(pid: int) -> bool:
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
     except (FileNotFoundError, ProcessLookupError):
         return False
+
+
+@pytest.mark.usefixtures("without_fork_server")
+async def test_kill_closes_the_pipes_although_a_descendant_holds_them(tmp_path):
+    child = await ChildProcess.start("parent", ["sh", "-c", "sleep 2 & echo started; wait"], tmp_path)
+    assert await child.read_line() == b"started\n"
+    await child.kill()
+    assert child._process._transport.is_closing()
