@@ -254,7 +254,11 @@ def _loop_indexes(coroutine: Any, referents: list[Any]) -> list[int]:
     For a built-in sequence, CPython 3.15 keeps the sequence and a tagged integer (low bits 11) in adjacent stack slots
     of the frame, which is embedded in the coroutine. No API shows that integer.
     """
-    slots = (ctypes.c_size_t * (coroutine.__sizeof__() // ctypes.sizeof(ctypes.c_size_t))).from_address(id(coroutine))
+    start, size, slot_bytes = id(coroutine), coroutine.__sizeof__(), ctypes.sizeof(ctypes.c_size_t)
+    memory = (ctypes.c_size_t * (size // slot_bytes)).from_address(start)
+    # The frame's stack pointer is its first pointer into the coroutine itself. The slots beyond it have stale values.
+    top = next(slot for slot in memory if start < slot <= start + size)
+    slots = memory[: (top - start) // slot_bytes]
     sequences = {id(thing) for thing in referents if isinstance(thing, list | tuple | str | bytes)}
     return [index >> 2 for slot, index in itertools.pairwise(slots) if slot & ~1 in sequences and index & 3 == 3]
 
