@@ -662,7 +662,8 @@ class VaultBadBlock(Disaster):
     async def respond(self) -> None:
         shop = self.shop
         if shop.administrator is Administrator.LATE:
-            await shop.pass_time(_MONTH_SECONDS)
+            shop.skip_time(_MONTH_SECONDS)
+            await shop.pass_time(INTERVAL_SECONDS)
             await asyncio.sleep(2 * FAILOVER_SECONDS)
         else:
             done = await shop.cli(shop.oslo, f"backup verify {GROUP}")

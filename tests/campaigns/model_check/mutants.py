@@ -186,7 +186,7 @@ def _marks_are_not_merged() -> Patches:
 
 def _acknowledged_without_the_mirror() -> Patches:
     async def mirror(self: PrimaryVolume, batch: Any) -> None:
-        await self._write_local(batch)
+        await self._write_local(batch, is_durable=False)
 
     return [(PrimaryVolume, "_mirror", mirror)]
 

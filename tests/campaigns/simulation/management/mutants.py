@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 from target.management.commands import link, link_address, restore
 from target.management.reconcile import intents
 from target.management.reconcile.reconciler import Reconciler
-from target.volumes import file_volume
+from target.volumes import file_opening
 from tests.support.mutation import mutated
 
 
@@ -32,7 +32,7 @@ MUTANTS = {
         intents, "_load", lambda reloader: {}, "half done.*intents.json", "remove-local/kill-berlin"
     ),
     "new-file-not-synced": Mutant(
-        file_volume,
+        file_opening,
         "persist_new_file",
         lambda descriptor, path: None,
         r"half done.*offline\(new\)",
