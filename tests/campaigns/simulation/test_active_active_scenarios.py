@@ -278,9 +278,14 @@ def test_array_with_slow_state_directory_resumes_if_its_peer_has_not_taken_over(
     async def script(cluster: ActiveActiveCluster) -> None:
         slow, peer = cluster.sites.arrays
         slow.state.device.write_seconds = 4.0
+        while slow.peer_connection and not slow.peer_connection.isolation_reason:
+            # A stalled write can be reported a tick before the isolation, and the peer would then continue alone.
+            if slow.controls[DATA].pair.s_vol.is_stalled:
+                break
+            await asyncio.sleep(0.0002)
+        peer.kill(power=False)
         while slow.peer_connection and not slow.peer_connection.isolation_reason:  # noqa: ASYNC110 (time is virtual)
             await asyncio.sleep(0.1)
-        peer.kill(power=False)
         await cluster._within(60.0, "no array serves hosts", [cluster._write_all(slow.name, [DATA])])
         slow.state.device.write_seconds = 0.0
         peer.start()
