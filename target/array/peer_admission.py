@@ -5,7 +5,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from storage_model.pair.states import PairRole
-from storage_model.protocol.hello_frames import Hello
+from storage_model.protocol.hello_frames import ANY_BLANK_ARRAY, Hello
 from storage_model.site_names import SiteNames
 from storage_model.volume import VolumeError
 from target.array.peer_pairs import PeerPairs
@@ -76,9 +76,11 @@ class PeerAdmission:
 
     async def detect_lost_records(self, hello: Hello) -> None:
         """Stop serving each volume that has no record of a pair that the peer has created. Ends the initial hold."""
+        evidence = f"{self._sites.of(hello.serial)} has one"
+        is_replacement = hello.peer_identity == ANY_BLANK_ARRAY
         for name in hello.created_pairs:
             if control := self._pairs.controls.get(name):
-                await record_changes.save_record_lost(control.replica, f"{self._sites.of(hello.serial)} has one")
+                await record_changes.save_record_lost(control.replica, evidence, is_replacement=is_replacement)
         self._first_contact.on_contact()
 
     async def stop(self) -> None:

@@ -71,10 +71,17 @@ async def save_state_rollback(replica: "Replica", *, equal: bool | None = None) 
     await save_quarantined(replica, {replica.identity.serial}, equal=equal)
 
 
-async def save_record_lost(replica: "Replica", evidence: str) -> None:
-    """Stop serving the volume if its record is blank, because ``evidence`` shows that the pair was created."""
+async def save_record_lost(replica: "Replica", evidence: str, *, is_replacement: bool = False) -> None:
+    """Stop serving the volume if its record is blank, because ``evidence`` shows that the pair was created.
+
+    ``is_replacement`` means that the peer has accepted this array in place of a lost one, so no record is expected.
+    """
     if replica.record.is_blank and not replica.is_quarantined:
-        log.error("pair %s: %s", replica.identity.name, describe_lost_record(evidence, replica.identity.peer_name))
+        name, peer = replica.identity.name, replica.identity.peer_name
+        if is_replacement:
+            log.info("pair %s: this array replaces a lost one; host I/O is rejected until %s has copied it", name, peer)
+        else:
+            log.error("pair %s: %s", name, describe_lost_record(evidence, peer))
         await replica.store.on_data_lost("it was taken before this site had the data of the pair", is_suspected=False)
         lost = (replica.identity.serial,)
         await replica.save(

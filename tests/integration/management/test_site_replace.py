@@ -174,6 +174,7 @@ async def test_empty_machine_takes_the_place_of_the_lost_site(sites: ManagedSite
     await new.start()
     await until_protected(survivor, new)
     await until_state(new, ARCHIVE, PairState.PAIR)
+    assert "ERROR" not in new.log and "pair db: this array replaces a lost one" in new.log
     assert await identify(new, survivor) == before and before[1] == [(KEY, True)]
     config = await new.manage("config show")
     assert [volume["name"] for volume in config["volumes"]] == ["archive", "db"]
