@@ -1,48 +1,39 @@
-"""The switch of the owner's multipath maps to the site of the primaries, ahead of multipathd. [IO]
+"""The owner's own checks of its multipath maps, which keep a path to the primaries usable. [IO]
 
-The primaries are at the owner's site while it can renew the quorum disk, and otherwise at the other site. multipathd
-notices such a move only at its next check of each path, which would pause the application for up to 5 s.
+multipathd checks a path that the kernel has failed as rarely as a healthy one, which is every 20 s. Until then, it
+fails the path again at each reload of the map, even if the primaries have moved there. Each round therefore compares
+the kernel's path states with the arrays' answers, whatever has happened before. A healthy map costs no command.
 """
 
 import contextlib
-import threading
 from collections.abc import Callable, Iterable
 
 from initiator_shim.resource_agent.ownership import DiskError
 from initiator_shim.resource_agent.volume import Volume
 
-ROUND_SECONDS = 0.4
-ROUNDS = 25
-"""The rounds after each move. They cover two checks of multipathd, which may fail the new path on an old result."""
+ROUND_SECONDS = 0.2
 
 
 class PathSelection:
-    """The paths of the volumes that ``list_volumes`` returns."""
+    """The paths of the volumes that ``list_volumes`` returns. ``has_disk`` is True if the latest renewal has succeeded.
 
-    def __init__(self, list_volumes: Callable[[], Iterable[Volume]]) -> None:
+    Each method runs in a thread of its own, because either array can hold a command.
+    """
+
+    def __init__(self, list_volumes: Callable[[], Iterable[Volume]], has_disk: Callable[[], bool]) -> None:
         self._list_volumes = list_volumes
-        self._has_disk = True
-        self._has_moved = threading.Event()
-        self._rounds_left = 0
+        self._has_disk = has_disk
 
-    def on_renewal(self, *, has_succeeded: bool) -> None:
-        """Record the result of a renewal. This never blocks, so that it cannot delay the next one."""
-        if has_succeeded != self._has_disk:
-            self._has_disk = has_succeeded
-            self._has_moved.set()
+    def check_shim_paths(self) -> None:
+        """Reinstate each failed path through the shim that leads to a working primary."""
+        self._for_each_volume(Volume.recover_shim_path)
 
-    def run_once(self) -> None:
-        """Wait for a move or for the next round, and select the paths if the primaries have moved recently."""
-        if self._has_moved.wait(ROUND_SECONDS):
-            self._has_moved.clear()
-            self._rounds_left = ROUNDS
-        if not self._rounds_left:
-            return
+    def check_other_paths(self) -> None:
+        """While this node cannot renew the quorum disk, move each map to the other site if that has the primary."""
+        if not self._has_disk():
+            self._for_each_volume(Volume.select_other_path)
 
-        self._rounds_left -= 1
+    def _for_each_volume(self, action: Callable[[Volume], None]) -> None:
         for volume in self._list_volumes():
-            with contextlib.suppress(DiskError, OSError):  # multipathd then selects the path at its next check
-                if self._has_disk:
-                    volume.select_shim_path()
-                else:
-                    volume.select_other_path()
+            with contextlib.suppress(DiskError, OSError):  # the next round retries
+                action(volume)

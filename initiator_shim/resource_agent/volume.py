@@ -39,7 +39,7 @@ class Volume:
         # The map still prefers the former primary, whose site may be silent. multipathd reinstates a path that works.
         self.map.enable_queueing()
         with contextlib.suppress(DiskError):  # multipathd is reloading the map, and sets the states itself
-            self.select_shim_path()
+            self.map.set_usable(self._find_shim_disk(), is_usable=True)
             self._fail_other_paths()
 
     def avoid_lost_site(self) -> None:
@@ -55,21 +55,24 @@ class Volume:
         """Return True if this node can write on the shim's path, or else on another. Raises only NotOwner."""
         try:
             disks = [disk for disk in self.map.list_disks() if disk.is_in_map and disk.is_online]
-            chosen = [disk for disk in disks if (disk.session == self._quorum.session) == through_shim]
+            chosen = [disk for disk in disks if self._is_through_shim(disk) == through_shim]
         except (DiskError, OSError):  # a disk has just disappeared
             return False
         return ownership.can_write(self.name, chosen)
 
-    def select_shim_path(self) -> None:
-        """Let the map use the path through the shim, which leads to the primary."""
-        shim_path = self._find_shim_disk()
-        if shim_path.is_online:
-            self.map.set_usable(shim_path, is_usable=True)
+    def recover_shim_path(self) -> None:
+        """Reinstate the path through the shim if it is failed, although it leads to a working primary."""
+        for disk in self.map.list_paths(is_usable=False):
+            if disk.is_online and self._is_through_shim(disk) and ownership.is_serving(disk):
+                self.map.set_usable(disk, is_usable=True)
 
     def select_other_path(self) -> None:
-        """If another path leads to the primary, let the map use that in place of the shim's."""
+        """If another path leads to a working primary, let the map use that in place of the shim's."""
+        usable = self.map.list_paths(is_usable=True)
+        if usable and not any(map(self._is_through_shim, usable)):
+            return
         for disk in self._list_other_paths():
-            if disk.is_online and ownership.is_at_primary(disk):
+            if disk.is_online and ownership.is_serving(disk):
                 self.map.set_usable(disk, is_usable=True)
                 self.map.set_usable(self._find_shim_disk(), is_usable=False)
                 return
@@ -131,15 +134,18 @@ class Volume:
         last_block, block_bytes = _CAPACITY.unpack(capacity)
         return last_block + 1, block_bytes
 
+    def _is_through_shim(self, disk: LinuxDisk) -> bool:
+        return disk.session == self._quorum.session
+
     def _find_shim_disk(self) -> LinuxDisk:
         """Return the path in the map that shares its session with the quorum disk."""
         for disk in self.map.list_disks():
-            if disk.is_in_map and disk.session == self._quorum.session:
+            if disk.is_in_map and self._is_through_shim(disk):
                 return disk
         raise DiskError(f"{self.name} has no multipath map with a path through the shim; see multipath -ll")
 
     def _list_other_paths(self) -> list[LinuxDisk]:
-        return [disk for disk in self.map.list_disks() if disk.is_in_map and disk.session != self._quorum.session]
+        return [disk for disk in self.map.list_disks() if disk.is_in_map and not self._is_through_shim(disk)]
 
     def _omit_lost_site(self, disks: list[LinuxDisk]) -> list[LinuxDisk]:
         """Return those ``disks`` that are online, unless the sites are disconnected.

@@ -46,6 +46,7 @@ PREFIXES = {
         f"{_FIXTURE}::test_thawed_owner",
         f"{_FIXTURE}::test_no_fault_so_far",
         f"{_FIXTURE}::test_planned_stop",
+        f"{_FIXTURE}::test_service_does_not_wait",
     ),
     Suite.BINDINGS: (
         "tests/integration/volumes/test_nbd_volume.py",

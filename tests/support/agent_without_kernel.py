@@ -40,7 +40,7 @@ if __name__ == "__main__":
         patch.multiple(linux, list_disks=remote("list_luns"), **functions),
         patch.multiple(device_mapper, **make_members("read_open_count send_message", "")),
         patch.multiple(linux.LinuxDisk, **disk_members),
-        patch.multiple(linux.MultipathMap, **make_members("list_disks", "exists")),
+        patch.multiple(linux.MultipathMap, list_paths=remote("list_map_paths"), **make_members("list_disks", "exists")),
         patch("syslog.syslog", remote("log")),
     ):
         runpy.run_module(sys.argv.pop(1), run_name="__main__")

@@ -192,6 +192,10 @@ class FakeKernel:
 
     # Device-mapper
 
+    def list_map_paths(self, multipath_map: MultipathMap, *, is_usable: bool) -> list[LinuxDisk]:
+        paths = [disk for disk in self.list_disks(multipath_map) if disk in self.in_map]
+        return [disk for disk in paths if (disk not in self.failed_paths) == is_usable]
+
     def read_open_count(self, device: Path) -> int:
         return len(self._list_holders(device)) + (device in self.mounted | self.opened)
 

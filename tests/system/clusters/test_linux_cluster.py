@@ -162,6 +162,17 @@ def test_planned_stop_of_the_owners_array_restarts_nothing(cluster, record_prope
     assert_fenced(cluster.standby)
 
 
+def test_service_does_not_wait_for_multipathd_to_reinstate_its_path(cluster):
+    """multipathd can fail the path to the primary on an old result, and then does not check it for 20 s."""
+    owner = cluster.owner
+    disk = "$(basename $(realpath /dev/disk/by-path/ip-127.0.0.1:3261-*-lun-1))"
+    try:
+        with undisturbed(owner):
+            owner.run(f"multipathd fail path {disk}")  # which also ends its checks
+    finally:
+        owner.run(f"multipathd reinstate path {disk}")
+
+
 def list_statements(text):
     """Return the words of each statement of crmsh, without comments and the parts that crmsh or Pacemaker add."""
     text = OWN_PROPERTY.sub("", OPTIONAL_SYNTAX.sub("", text)).replace("\\\n", "")
