@@ -12,7 +12,7 @@ import subprocess
 from pathlib import Path
 
 RELEASE = "0.7.0"
-IS_RELEASED = False
+IS_RELEASED = True
 """True if this source is ``RELEASE`` itself, and False while that is in development."""
 PREVIOUS_RELEASE = "0.6.0"
 """The only earlier release to which this one connects."""
