@@ -8,7 +8,8 @@ from pathlib import Path
 
 from storage_model.nexus import ITNexus
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from tests.upgrade.frozen import COMING_VERSION, VERSIONS_DIRECTORY, run_tar
+from tests.upgrade.frozen import VERSIONS_DIRECTORY, run_tar
+from tests.upgrade.history import COMMITS
 
 UNNUMBERED_VAULT = "2026-12-29"
 EMBEDDED_WITNESS = "2026-12-26"
@@ -34,10 +35,9 @@ class Sample(StrEnum):
         return release == UNRELEASED or _order(release) >= _order(first)
 
     def list_releases(self) -> list[str]:
-        """Return the releases that must have this sample, oldest first. The coming one gets it afterwards."""
-        names = (each.name for each in VERSIONS_DIRECTORY.iterdir() if each != COMING_VERSION.path)
+        """Return the releases that must have this sample, oldest first. A release counts once its commit is known."""
         unreleased = [UNRELEASED] if self.locate(UNRELEASED).exists() else []
-        return sorted(filter(self.is_written_by, names), key=_order) + unreleased
+        return sorted(filter(self.is_written_by, COMMITS), key=_order) + unreleased
 
     def locate(self, release: str) -> Path:
         return (VERSIONS_DIRECTORY.parent if release == UNRELEASED else VERSIONS_DIRECTORY) / release / self.value
