@@ -439,7 +439,7 @@ class Peer:
         The identity must be durable before any pair change is prepared. Otherwise, after a crash, a different array
         with the same serial number could pass for this peer.
         """
-        await self._admission.detect_lost_records(hello)
+        await self._admission.detect_lost_records(hello, is_accepted=True)
         await self.set_identity(hello.identity)
         self._start_handshakes(hello)
 

@@ -72,12 +72,12 @@ class PeerAdmission:
         if hello.identity == self.identity and self._hello.identity in hello.retired_peers:
             with suppress(VolumeError):  # the next refusal retries
                 await self._replacement.on_retired()
-        await self.detect_lost_records(hello)
+        await self.detect_lost_records(hello, is_accepted=False)
 
-    async def detect_lost_records(self, hello: Hello) -> None:
+    async def detect_lost_records(self, hello: Hello, *, is_accepted: bool) -> None:
         """Stop serving each volume that has no record of a pair that the peer has created. Ends the initial hold."""
         evidence = f"{self._sites.of(hello.serial)} has one"
-        is_replacement = hello.peer_identity == ANY_BLANK_ARRAY
+        is_replacement = is_accepted and hello.peer_identity == ANY_BLANK_ARRAY
         for name in hello.created_pairs:
             if control := self._pairs.controls.get(name):
                 await record_changes.save_record_lost(control.replica, evidence, is_replacement=is_replacement)
