@@ -60,8 +60,10 @@ class Volume:
             return False
         return ownership.can_write(self.name, chosen)
 
-    def recover_shim_path(self) -> None:
-        """Reinstate the path through the shim if it is failed, although it leads to a working primary."""
+    def recover_shim_path(self, *, is_last_resort: bool) -> None:
+        """Reinstate the path through the shim if it leads to a working primary. A last resort yields to any other."""
+        if is_last_resort and self.map.list_paths(is_usable=True):
+            return
         for disk in self.map.list_paths(is_usable=False):
             if disk.is_online and self._is_through_shim(disk) and ownership.is_serving(disk):
                 self.map.set_usable(disk, is_usable=True)
@@ -71,8 +73,8 @@ class Volume:
         usable = self.map.list_paths(is_usable=True)
         if usable and not any(map(self._is_through_shim, usable)):
             return
-        for disk in self._list_other_paths():
-            if disk.is_online and ownership.is_serving(disk):
+        for disk in usable + self.map.list_paths(is_usable=False):
+            if disk.is_online and not self._is_through_shim(disk) and ownership.is_serving(disk):
                 self.map.set_usable(disk, is_usable=True)
                 self.map.set_usable(self._find_shim_disk(), is_usable=False)
                 return
