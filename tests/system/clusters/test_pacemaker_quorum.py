@@ -912,7 +912,7 @@ async def test_outages_beside_drbd(tmp_path_factory: pytest.TempPathFactory, rec
     record_property("outages", "fault | pairvol | DRBD, without fencing")
     async with nodes_with_storage(tmp_path_factory.mktemp("pcmk"), EmptySites, node_files()) as cluster:
         await cluster.set_up_cluster()
-        for fault in (*failovers, restart_owners_array, kill_owners_array):
+        for fault in (*failovers, restart_owners_array, kill_owners_array, freeze_owners_array):
             disruption = await measure_outage(cluster, fault)
             record_property("outages", f"{fault.__name__} | {disruption} | {with_drbd.get(fault, '-')}")
             assert disruption.restarts == (fault in failovers)
