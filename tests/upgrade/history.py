@@ -21,7 +21,7 @@ COMMITS = {
     "0.4.0": "916f36d76c5494926e876672c47d8388402aea17",
     "0.5.0": "df3716db621709ecc8448252fee30360e384e858",
     "0.6.0": "b116d1dd6c6253df10c6372d5a43ea337ef9f6e1",
-    "0.7.0": "5c74b2d110e7fc4380564a3f4fd00585be3fbd87",
+    "0.7.0": "bbf6c9cefefd94a7f8bf0d5b1bc53cab25083eca",
 }
 """The commit of each release."""
 _PACKAGES = ("initiator_shim", "storage_model", "target")
