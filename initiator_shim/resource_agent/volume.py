@@ -61,7 +61,10 @@ class Volume:
         return ownership.can_write(self.name, chosen)
 
     def recover_shim_path(self, *, is_last_resort: bool) -> None:
-        """Reinstate the path through the shim if it leads to a working primary. A last resort yields to any other."""
+        """Reinstate the path through the shim if it leads to a working primary.
+
+        With ``is_last_resort``, do that only if the map has no usable path.
+        """
         if is_last_resort and self.map.list_paths(is_usable=True):
             return
         for disk in self.map.list_paths(is_usable=False):
