@@ -125,7 +125,6 @@ def next_epoch(
     renews_wwid: bool = False,
     settings: PairSettings | None = None,
     is_active_active: bool = False,
-    can_store_winner: bool = False,
 ) -> PairEpoch:
     """Return the pair's next epoch: the state, roles and quorum owner that result from ``request``.
 
@@ -133,8 +132,7 @@ def next_epoch(
     the split. ``volume_ids`` holds the unpaired WWIDs of both volumes by array serial number.
     ``joins_group`` is True if a CREATE would add a pair with automatic failover to an existing group. With
     ``renews_wwid``, a resync gives the pair a new WWID (:func:`needs_new_wwid`). ``settings`` are the configured
-    ones, which CREATE and CONFIGURE bring into force. ``can_store_winner`` is True if the peer reads
-    ``PairEpoch.winner``. Raises PairRefused.
+    ones, which CREATE and CONFIGURE bring into force. Raises PairRefused.
     """
     _check_preconditions(record, request, is_quorum=quorum)
     committed = record.basis
@@ -165,7 +163,7 @@ def next_epoch(
         is_repair=False,
         arbiter=request.arbiter,  # the previous arbiter's register may already have been used
     )
-    base = with_winner(base, committed, can_store=quorum and can_store_winner)
+    base = with_winner(base, committed, is_quorum=quorum)
 
     if request.verb in _ADJUSTING_VERBS:
         return _adjusted_epoch(base, committed, request, settings, is_active_active=is_active_active)

@@ -11,10 +11,10 @@ matters must therefore import it only when they need it. The build runs it witho
 import subprocess
 from pathlib import Path
 
-RELEASE = "0.7.0"
-IS_RELEASED = True
+RELEASE = "0.8.0"
+IS_RELEASED = False
 """True if this source is ``RELEASE`` itself, and False while that is in development."""
-PREVIOUS_RELEASE = "0.6.0"
+PREVIOUS_RELEASE = "0.7.0"
 """The only earlier release to which this one connects."""
 COMMIT_FILE = Path(__file__).resolve().with_name("commit.txt")
 _ROOT = COMMIT_FILE.parents[2]

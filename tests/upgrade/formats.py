@@ -44,11 +44,7 @@ NUMBERS = {
     "api": API_VERSION,
 }
 
-DELIBERATE_BREAKS: dict[str, str | None] = {
-    # A request without a mode takes that of its group anyway. No array stores this request, or sends it to its peer.
-    "api /v1/volume/add.request.inherit_mode: boolean = false": None,
-    "link VolumeAddRequest.inherit_mode: bool = false": None,
-}
+DELIBERATE_BREAKS: dict[str, str | None] = {}
 """The facts of the previous release that were replaced, or removed (None), without a new number.
 
 The changelog must announce each.

@@ -29,13 +29,7 @@ STEPS = {
     "vault": "add a step to VAULT_RECORDS in target/migrations/vault_records.py",
     "api": "raise API_VERSION in target/api/protocol.py, and keep serving the previous paths",
 }
-HANDLED_CHANGES = {
-    "link _STATUS": "a byte of padding, which 0.6.0 sends as 0 and ignores, has become flags",
-    **dict.fromkeys(
-        ("link VolumeFacts.unfenced_hosts", "link UnfencedHost", "link UnfencedHost.name", "link UnfencedHost.pair"),
-        "an unknown field of a Message is ignored, and 0.6.0 has a default for this one",
-    ),
-}
+HANDLED_CHANGES: dict[str, str] = {}
 """The declarations that no longer accept all data of the previous release, and the reason why that is safe."""
 
 

@@ -110,26 +110,9 @@ class SharedCatalog:
         def compute(version: CatalogVersion) -> CatalogVersion:
             for step in steps:
                 version = _commit(version, step(version.catalog))
-            self._check_peer_can_store(version.catalog)
             return version
 
         await self._save(compute)
-
-    def _check_peer_can_store(self, catalog: Catalog) -> None:
-        """Raise UserError for a write cache setting while the peer runs 0.6.
-
-        That release would store the version without the setting, and the equal digests would hide the difference.
-        """
-        release = None if self._array.peer is None else self._array.peer.release.latest
-        if release is None or not release.version.startswith("0.6."):
-            return
-        for name, entry in catalog.volumes.items():
-            if entry.settings.tuning.write_cache is not None:
-                peer = self._array.sites.peer
-                raise UserError(
-                    f"volume {name}: {peer} runs pairvol {release.version}, which cannot store --write-cache",
-                    fix=f"upgrade {peer} first, or give --write-cache default",
-                )
 
     async def merge(self, theirs: CatalogVersion) -> None:
         """Durably merge a version of the peer. Raises UserError."""

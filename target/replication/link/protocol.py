@@ -39,7 +39,7 @@ _MAX_REASON_LENGTH = 300
 _MIN_HELLO_BYTES = 32 << 10
 """HELLO is padded to this length, so that the link does not come up on a path that drops full-size packets."""
 STOPPED_REASON = "the array has stopped"
-"""The payload of the REFUSED frame that ends a clean stop. It is part of the protocol; release 0.6.0 only logs it."""
+"""The payload of the REFUSED frame that ends a clean stop. It is part of the protocol."""
 _OWN_FRAMES = frozenset((FrameType.HELLO, FrameType.ACCEPT, FrameType.REFUSED, FrameType.PING, FrameType.ANSWERS))
 """The frames that this module interprets after the handshake."""
 

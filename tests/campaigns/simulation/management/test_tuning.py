@@ -7,7 +7,6 @@ from unittest.mock import patch
 
 import pytest
 
-from storage_model.release import Release
 from target.runtime.host_load import HostLoad
 from target.runtime.pacer import PacedJob
 from tests.campaigns.simulation.management.steps import BAD_DATA, GOOD_DATA, NEW_DATA, SETTLE_SECONDS, Scenario, fill
@@ -128,18 +127,6 @@ async def write_cache_decides_whether_a_lone_copy_writes_through(world: World) -
     assert await is_durable("solo", NEW_DATA) and not await is_durable("log", NEW_DATA)
 
 
-async def write_cache_of_a_replica_is_refused_until_the_peer_is_upgraded(world: World) -> None:
-    with patch.object(world.sites["berlin"].array.peer.release, "latest", Release("0.6.0", (10,))):
-        for line in ("volume set log", "volume add new 1M --active-passive"):
-            reply = await world.pairvol(f"{line} --write-cache on")
-            assert reply.status and "upgrade paris first" in reply.error, reply
-        await world.must("volume set solo --write-cache on")
-        await world.must("volume set log --copy-rate 1M")
-
-    await world.must("volume add new 1M --active-passive --write-cache on")
-    assert await read_tuning(world, "new", "paris") == {"write_cache": "on"}
-
-
 async def wrong_tuning_is_refused(world: World) -> None:
     add = "volume add new 1M --active-passive"
     await world.must(f"{add} --copy-rate 1M")
@@ -169,7 +156,6 @@ async def wrong_tuning_is_refused(world: World) -> None:
         local_volume_of_a_replicated_group_is_tuned,
         high_priority_resync_and_backup_do_not_yield,
         write_cache_decides_whether_a_lone_copy_writes_through,
-        write_cache_of_a_replica_is_refused_until_the_peer_is_upgraded,
         wrong_tuning_is_refused,
     ],
 )

@@ -8,7 +8,6 @@ import pytest
 from initiator_shim.named_commands import build_command
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import FenceLevel, PairState, PairVerb, Refusal
-from storage_model.protocol.hello_frames import VERSIONS
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.standards.scsi_copy import THIS_UNIT_CSCD_ID, CopyRequest, Segment
@@ -115,18 +114,6 @@ async def test_split_pair_changes_its_readability_without_losing_its_differences
         await pair.a.do(PairVerb.RESYNC)
         await pair.until(PairState.PAIR)
         assert await read(pair.b, 0) == "new"
-
-
-async def test_readable_split_is_not_sent_to_the_previous_release():
-    async with fast_pair() as pair:
-        await pair.mirror()
-        for site in (pair.a, pair.b):
-            site.replica.link.version = VERSIONS[0]
-        await pair.b.do(PairVerb.SPLIT, s_vol_readable=True)
-
-        assert pair.b.replica.state is PairState.PSUS
-        assert not any(b"s_vol_readable" in bytes(frame.payload) for frame in pair.wire.delivered)
-        assert await send(pair.b, read_cdb(0)) == NO_DATA
 
 
 async def test_s_vol_rejects_only_the_mismatch_until_the_repair():

@@ -92,7 +92,7 @@ def test_refusals_of_the_transition_table_are_raised(replica: tuple[PairRole, Pa
 def test_create_sets_roles_state_and_fence_level(remote: bool, p_serial: str, no_copy: bool, state: PairState) -> None:
     before = PairRecord(PairEpoch(4))
     value = next_of(before, PairVerb.CREATE, remote_p_vol=remote, no_copy=no_copy, fence=FenceLevel.STATUS)
-    assert value == PairEpoch(5, p_serial, state, Side.P_VOL, FenceLevel.STATUS)
+    assert value == PairEpoch(5, p_serial, state, Side.P_VOL, FenceLevel.STATUS, winner="")
     assert value.role_at(p_serial) is PairRole.P_VOL
     assert {value.role_at(A), value.role_at(B)} == {PairRole.P_VOL, PairRole.S_VOL}
 

@@ -1,4 +1,4 @@
-"""The winner of a quorum disk in its epochs: who sets it, who inherits it, and when the peer can read it."""
+"""The winner of a quorum disk in its epochs: who sets it, and who inherits it."""
 
 from dataclasses import replace
 
@@ -19,9 +19,9 @@ def make_record(state: PairState, winner: str | None = OLD.initiator_name) -> Pa
     return PairRecord(PairEpoch(7, A, state, owner=Owner(A, OLD), winner=winner), state, was_in_sync=True)
 
 
-def follow(record: PairRecord, request: PairRequest, *, can_store: bool = True) -> PairEpoch:
+def follow(record: PairRecord, request: PairRequest) -> PairEpoch:
     other = B if request.serial == A else A
-    return next_epoch(record, request, other_serial=other, quorum=True, p_vol_written=False, can_store_winner=can_store)
+    return next_epoch(record, request, other_serial=other, quorum=True, p_vol_written=False)
 
 
 ENDS_OF_OWNERSHIP = [
@@ -32,17 +32,12 @@ ENDS_OF_OWNERSHIP = [
 
 
 @pytest.mark.parametrize(("state", "ending"), ENDS_OF_OWNERSHIP)
-def test_winner_outlives_its_ownership_also_without_the_peer(state: PairState, ending: PairRequest) -> None:
-    value = follow(make_record(state), ending, can_store=False)
+def test_winner_outlives_its_ownership(state: PairState, ending: PairRequest) -> None:
+    value = follow(make_record(state), ending)
     assert (value.owner, value.sole_writer) == (None, OLD.initiator_name)
 
 
-@pytest.mark.parametrize(("state", "ending"), ENDS_OF_OWNERSHIP)
-def test_epoch_has_no_winner_while_the_peer_may_be_unable_to_read_it(state: PairState, ending: PairRequest) -> None:
-    assert "winner" not in follow(make_record(state, None), ending, can_store=False).encode()
-
-
-def test_first_epoch_with_an_upgraded_peer_makes_the_owner_the_winner() -> None:
+def test_epoch_after_one_without_a_winner_makes_the_owner_the_winner() -> None:
     assert follow(make_record(PairState.PAIR, None), ENDS_OF_OWNERSHIP[0][1]).winner == OLD.initiator_name
 
 
