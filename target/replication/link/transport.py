@@ -48,6 +48,7 @@ from target.replication.link.connection import (
     describe_network_error,
 )
 from target.replication.link.interface import LinkDown
+from target.replication.link.lingering_close import LingeringConnections
 from target.replication.link.probe import LinkProbe
 from target.replication.link.scheduler import LinkScheduler
 from target.replication.link.tls import LinkTls
@@ -154,6 +155,7 @@ class LinkTransport:
     """Set when the array begins to stop, so that :meth:`stop` reports that to the peer."""
     has_peer_stopped = False
     """True from the peer's clean stop until the next connection."""
+    _on_handlers_done: asyncio.Event | None = None  # exists while the link stops
 
     def __init__(
         self,
@@ -222,8 +224,8 @@ class LinkTransport:
         self._local_ids = itertools.count(1)
         self._limits = _make_inflight_limits()
         self._tasks = RunningTasks()
-        self._on_handlers_done: asyncio.Event | None = None  # exists while the link stops
         self.connections: dict[LinkConnection, str] = {}  # connection -> remote address, oldest first
+        self.lingering = LingeringConnections(_MAX_UNAUTHENTICATED)
         self.handler_count = self.handler_bytes = 0
         """The number of running frame handlers, and the payload bytes that they hold."""
         self.ciphertext_buffer = memoryview(bytearray(RECEIVE_BUFFER_BYTES))
@@ -349,18 +351,24 @@ class LinkTransport:
             connection.disconnect("this array is shutting down")
 
     async def stop(self) -> None:
-        """Close the link, and wait for the running handlers."""
+        """Close the link, and wait for the running handlers and for the delivery of the last frames."""
         await self.probe.stop()
         if self._dialer is not None:
             self._dialer.cancel()
             await asyncio.gather(self._dialer, return_exceptions=True)
-        if self.is_stopping and self._connection is not None:
-            self._connection.announce_stop()
+        connection = self._connection
+        if self.is_stopping and connection is not None:
+            connection.announce_stop()
         self.close()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         if self.handler_count:
             self._on_handlers_done = asyncio.Event()
             await self._on_handlers_done.wait()
+
+        # The process may exit next. Connections that had already failed do not delay that.
+        if connection is not None:
+            await connection.wait_for_delivery()
+        self.lingering.abort()
 
     def request(self, frame: Frame) -> Awaitable[Frame]:
         """Send a request, subject to its in-flight limit. Awaiting the result returns the ANSWER or raises LinkDown."""

@@ -171,6 +171,7 @@ class Endpoint(asyncio.Transport):
         self.gone = False
         self.unheard = False
         self._reading = True
+        self._has_sent_fin = False
 
     # --------------------------------------------------------------------------------------------------- the transport
 
@@ -180,6 +181,11 @@ class Endpoint(asyncio.Transport):
 
     def writelines(self, list_of_data: Any) -> None:
         self.write(b"".join(list_of_data))
+
+    def write_eof(self) -> None:
+        if not (self.closed or self._has_sent_fin):
+            self._has_sent_fin = True
+            self.network.send(self, _FIN)
 
     def is_closing(self) -> bool:
         return self.closed
@@ -215,11 +221,14 @@ class Endpoint(asyncio.Transport):
             self._notify_protocol(None)
             self.protocol = None
         else:
-            self.network.send(self, _FIN)
+            self.write_eof()
             self._lose(None)
 
     def abort(self) -> None:
-        self._force_close(None)
+        if self._has_sent_fin:
+            self.close()  # the kernel still delivers the data, for example after a partition
+        else:
+            self._force_close(None)
 
     def _force_close(self, error: Exception | None) -> None:
         """Reset the connection. asyncio's TLS layer calls this method by its name."""

@@ -135,7 +135,7 @@ async def test_read_requests_in_flight_are_limited() -> None:
 async def test_unsent_data_is_discarded_after_disconnect_from_a_peer_that_never_reads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("target.replication.link.connection.PEER_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr("target.replication.link.lingering_close.PEER_TIMEOUT_SECONDS", 0.05)
     async with two_ends() as (a, b):
         stop_reading(b, monkeypatch)
         stream = a.stream

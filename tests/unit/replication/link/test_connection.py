@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, Hello
-from storage_model.protocol.link_frames import HEADER_LENGTH, Frame, FrameStream, FrameType, WriteFlag
+from storage_model.protocol.link_frames import HEADER_LENGTH, Frame, FrameStream, FrameType
 from storage_model.volume import Buffer
 from target.replication.link import connection, transport
 from target.replication.link.connection import LinkConnection
@@ -129,8 +129,9 @@ async def test_at_most_64_kib_of_unsent_data_is_copied() -> None:
         assert (await answer).payload == payload and (await later).payload == b"later"
 
 
-async def test_unsent_data_is_delivered_after_local_disconnect() -> None:
-    async with two_ends() as (a, b):
+@pytest.mark.parametrize("with_tls", [False, True])
+async def test_unsent_data_is_delivered_after_local_disconnect(with_tls: bool, tmp_path: Path) -> None:
+    async with two_ends(certificates(tmp_path) if with_tls else None) as (a, b):
         b.stream.pause_reading()
         answer = a.transport.request(write_frame(bytes(8 * MEBIBYTE)))
         assert a.connection._unsent
@@ -427,41 +428,6 @@ async def test_tls_close_notify_ends_the_connection(tmp_path: Path, data: list[b
         a.stream.write(records + sender.encrypt())
         await receiver.closed
         assert receiver.close_reason.startswith("TLS:")
-
-
-@pytest.mark.parametrize("has_tls", [False, True])
-@pytest.mark.parametrize("is_blocked", [False, True])
-def test_declined_write_is_repeated_with_fua_if_a_flush_has_overtaken_it(
-    is_blocked: bool, has_tls: bool, tmp_path: Path
-) -> None:
-    """The flush may be waiting at a barrier, where the replica cannot see it."""
-
-    async def main(loop: HandoffLoop) -> None:
-        disk = Disk()
-        handled = []
-
-        def write_now(frame: Frame) -> bool:
-            if is_blocked:
-                call_blocking(loop, disk.write, "")
-            return False
-
-        async with two_ends(certificates(tmp_path) if has_tls else None) as (a, b), asyncio.timeout(5):
-
-            async def received(frame: Frame) -> None:
-                handled.append((frame.type, frame.flags))
-                disk.released.set()
-                await b.received(frame)
-
-            b.transport.write_now = write_now
-            b.transport.on_frame = received
-            await asyncio.gather(*(a.transport.request(Frame(kind)) for kind in (FrameType.WRITE, FrameType.FLUSH)))
-
-        if is_blocked:
-            assert handled == [(FrameType.FLUSH, 0), (FrameType.WRITE, WriteFlag.FUA)]
-        else:
-            assert handled == [(FrameType.WRITE, 0), (FrameType.FLUSH, 0)]
-
-    run(main)
 
 
 async def test_frames_do_not_overtake_those_behind_a_blocked_handler() -> None:

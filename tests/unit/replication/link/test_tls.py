@@ -12,7 +12,7 @@ import pytest
 
 from storage_model.protocol.hello_frames import Hello
 from storage_model.protocol.link_frames import Frame, FrameType
-from target.replication.link import connection, protocol, transport
+from target.replication.link import lingering_close, protocol, transport
 from target.replication.link.tls import LinkTls
 from target.replication.link.transport import LinkTransport
 from target.testing.harness.waiting import wait_until
@@ -159,7 +159,7 @@ async def test_connection_flood_neither_ends_the_link_nor_locks_out_the_peer(
     with_tls: bool, authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Idle clients and clients that send garbage exceed the connection limit, before and after the peer connects."""
-    for module in (protocol, connection):
+    for module in (protocol, lingering_close):
         monkeypatch.setattr(module, "PEER_TIMEOUT_SECONDS", 60.0)  # idle clients must not time out
     a, b = (End(serial, tls_of(authority, serial) if with_tls else None) for serial in ENDS)
     await b.transport.start(("127.0.0.1", 0), ("127.0.0.1", 1))
