@@ -36,26 +36,11 @@ class Change(Enum):
     NEW_WITNESS = auto()
 
 
-class Twist(Enum):
-    """The variant of a takeover that the paused primary does not notice (``unnoticed_takeover``)."""
+class Scenario(Enum):
+    """A run with a host and faults of its own, in place of a cluster and a fault schedule."""
 
-    NONE = auto()
-    IDLE = auto()
-    """The host is idle for seconds between its write and the pause."""
-    RECONNECTION = auto()
-    """The link is reset after the write, and the pair is resynced before the pause."""
-    SWAP = auto()
-    """The primary is paused at some step of a swap."""
-    FORCED = auto()
-    """The witness is down, and an operator forces the takeover."""
-    RESTART = auto()
-    """The survivor restarts."""
-    RELOAD = auto()
-    """The survivor reloads a configuration with another setting of the pair."""
-    REPLACEMENT = auto()
-    """The primary's site is replaced by a new machine, and resynced."""
-    DELETION = auto()
-    """The survivor deletes the pair, and keeps the WWID."""
+    UNNOTICED_TAKEOVER = auto()
+    """One takeover between a host's write and its flush, while the primary is paused."""
 
 
 @dataclass(frozen=True)
@@ -95,9 +80,8 @@ class Features:
     commit_share: float = 0.0
     """Probability that a host flushes after a write, as a database does."""
     has_write_cache: bool = False
-    """Whether the volumes have their write cache on, so that a site that serves alone need not write through."""
-    twist: Twist | None = None
-    """If set, the run is one takeover between a host's write and its flush, instead of a fault schedule."""
+    """Whether the volumes have their write cache on, so that only a flush or FUA makes a write durable."""
+    scenario: Scenario | None = None
     # The remaining features apply to active/passive pairs only.
     reports_staleness: bool = False
     """Whether the arrays have a witness although their pairs are active/passive."""
@@ -134,7 +118,7 @@ class Features:
     @property
     def has_discards(self) -> bool:
         """Whether a host discards blocks at the end of the data volume, which therefore must not grow."""
-        return self.has_snapshots and self.change is None and not (self.twist or self.has_cluster)
+        return self.has_snapshots and self.change is None and not (self.scenario or self.has_cluster)
 
     @property
     def data_pairs(self) -> list[str]:
@@ -160,20 +144,20 @@ def _add_commits(features: Features, seed: int) -> Features:
     if features.schedule is Schedule.FULL_LINK or features.turned_back or random.random() < 0.6:
         return features
 
-    if features.needs_arbiter and random.random() >= 0.75:
-        features = make_takeover_features(random.choice(tuple(Twist)), has_cluster=features.has_cluster)
+    if features.needs_arbiter and random.random() >= 0.9:
+        features = make_takeover_features(has_cluster=features.has_cluster)
     else:
         features = replace(features, commit_share=random.choice((0.9, 1.0)))
 
-    # The copy for a snapshot delays a write at the S-VOL, which an early flush must not overtake.
-    if features.has_cluster or features.twist:
+    # The copy for a snapshot delays a write at the S-VOL, which a flush must not overtake.
+    if features.has_cluster or features.scenario:
         features = replace(features, has_snapshots=random.random() < 0.4)
     return features
 
 
-def make_takeover_features(twist: Twist, *, has_cluster: bool) -> Features:
+def make_takeover_features(*, has_cluster: bool) -> Features:
     """Return the features of an unnoticed takeover, of a quorum disk's group or else of an active/active pair."""
-    features = Features((DATA,), commit_share=1.0, twist=twist)
+    features = Features((DATA,), commit_share=1.0, scenario=Scenario.UNNOTICED_TAKEOVER)
     if not has_cluster:
         return replace(features, is_active_active=True)
     pairs = QUORUM, DATA

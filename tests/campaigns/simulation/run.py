@@ -95,7 +95,7 @@ def _close(sites: Environment) -> None:
             task.get_coro().close()
     loop.set_exception_handler(lambda loop, context: None)
     loop.close()
-    for array in (*sites.arrays, *sites.retired):
+    for array in sites.arrays:
         array.state.close()
 
 

@@ -24,8 +24,6 @@ class Environment:
         self.network = Network(self.random, self.journal)
         self.network.loop = self.loop = VirtualLoop(self.network.connect, self.network.listen)
         self.journal.clock = self.loop.now
-        self.retired: list[SimulatedArray] = []
-        """The arrays that a new machine has replaced in ``arrays``."""
         self.wall_offset = 1.7e9
         self.clock_errors: dict[str, float] = {}
         """The seconds by which the wall clock of a process is ahead, by its name."""

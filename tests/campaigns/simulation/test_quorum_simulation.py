@@ -13,7 +13,7 @@ def test_seed_passes(seed: int) -> None:
 
     assert not result.violations
     assert result.checked
-    if draw_quorum_features(seed).twist is None:  # the others have no cluster nodes
+    if draw_quorum_features(seed).scenario is None:  # the others have no cluster nodes
         assert result.outcomes["service starts"] and result.outcomes["writes"]
 
 
