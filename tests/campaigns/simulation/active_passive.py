@@ -120,7 +120,7 @@ class ActivePassiveCluster:
             array.disk.landed = partial(self._landed, array.serial)
             array.disk.compared = self.tables.compared
             array.disk.lost = partial(self._lost_writes, array.serial)
-        self._sites.lost_power = self._lost_power
+        self._sites.lost_power = self._on_cache_lost
 
     def _workload(self) -> Workload:
         random = self.random
@@ -188,12 +188,13 @@ class ActivePassiveCluster:
         array = next(array for array in self.arrays if array.serial == serial)
         return number_of(bytes(array.disk.volumes[pair].live[lba * BLOCK : (lba + 1) * BLOCK]))
 
-    def _lost_power(self, serial: str) -> None:
-        self.registers.lost_power(serial, self.ledger.truth, self.ledger.whole)
-
     def _lost_writes(self, serial: str, pair: str) -> None:
         self.journal.note(serial, "has lost writes of", pair)
-        self.registers.lost_power(serial, self.ledger.truth, self.ledger.whole, pair)
+        self._on_cache_lost(serial, pair)
+
+    def _on_cache_lost(self, serial: str, pair: str | None = None) -> None:
+        if self.features.may_cache:  # otherwise every acknowledged write is durable
+            self.registers.lost_power(serial, self.ledger.truth, self.ledger.whole, pair)
 
     def _rewrite_in_place(self, pair: str) -> None:
         for array in self.arrays:

@@ -1,4 +1,4 @@
-"""Online changes of the configuration: growth, a pair that joins or leaves a group, and a new witness.
+"""Online changes of the configuration: growth, the write cache, a pair that joins or leaves a group, and a new witness.
 
 Each array gets its new configuration file at a random time, and applies it with a reload or at its next start. Every
 step is repeated until it succeeds, so a change completes once the faults have ended.
@@ -34,6 +34,13 @@ async def edit_files(sites: SimulatedSites, edit: Callable[[SimulatedArray], Non
 
     delays = sites.random.sample((0.0, sites.random.choice((0.0, 0.3, 4.0, 4.0))), 2)
     await asyncio.gather(*map(edit_and_reload, sites.arrays, delays))
+
+
+async def switch_cache(sites: SimulatedSites) -> None:
+    """Give the write cache the other setting, and return when both arrays have read it."""
+    is_on = not sites.arrays[0].has_write_cache
+    await edit_files(sites, lambda array: setattr(array, "has_write_cache", is_on))
+    sites.journal.outcomes[f"cache turned {'on' if is_on else 'off'}"] += 1
 
 
 async def grow_volumes(sites: SimulatedSites) -> None:

@@ -1,6 +1,7 @@
 """A host that writes and discards regions of its own while there are snapshots, and the checker for its discards.
 
-After GOOD, the P-VOL must have a hole in the range. In PAIR, so must the S-VOL, and a flush must make both durable.
+After GOOD, the P-VOL must have a hole in the range. In PAIR, so must the S-VOL. The holes must be durable, but only
+after a flush if the write cache is on.
 """
 
 import asyncio
@@ -115,13 +116,16 @@ class DiscardingHost:
         write_same = build_command("WRITE SAME(10)", lba=lba, blocks=blocks, unmap=True)
         commands = (unmap.cdb, unmap.data_out), (write_same.cdb, bytes(BLOCK))
         before = self._list_current(client)
+        may_be_cached = self._durability.may_cache
         if not await _succeeds(client, *self._random.choice(commands)):
             return
 
-        is_flushed = self._random.random() < 0.3 and await _succeeds(client, SYNCHRONIZE_CACHE)
+        is_durable = not (may_be_cached or self._durability.may_cache)
+        if self._random.random() < 0.3 and await _succeeds(client, SYNCHRONIZE_CACHE):
+            is_durable = True
         if self._list_current(client) == before:
             for array, _ in before:
-                self._check(array, regions, is_flushed=is_flushed)
+                self._check(array, regions, is_durable=is_durable)
 
     def _list_current(self, client: Client) -> list[tuple[SimulatedArray, object]]:
         """Return the arrays that must apply a command of ``client``, with values that a fault or an epoch changes."""
@@ -133,11 +137,11 @@ class DiscardingHost:
             if is_in_pair or (array.name == client.host and replica.role is PairRole.P_VOL)
         ]
 
-    def _check(self, array: SimulatedArray, regions: range, *, is_flushed: bool) -> None:
+    def _check(self, array: SimulatedArray, regions: range, *, is_durable: bool) -> None:
         journal = self._sites.journal
         journal.outcomes["discard checked"] += 1
         volume = array.disk.volumes[DATA]
-        values = volume.durable_numbers if is_flushed else list_numbers(volume.live)
+        values = volume.durable_numbers if is_durable else list_numbers(volume.live)
         for region in regions:
             if values[region * _REGION_BLOCKS] in self._acknowledged or region in volume.stray_regions:
                 journal.violated(

@@ -65,7 +65,10 @@ class Faults:
             "link slow": self._link_slow,
             "array killed": lambda: self._array_down(self._random.choice(self._arrays), power=False),
             "array lost power": self._power_lost,
+            "both arrays lost power": self._both_lost_power,
+            "file system died": self._file_system_died,
             "array paused": self._array_paused,
+            "flushes slow": self._flushes_slow,
             "disk stalls": self._disk_stalls,
             "clock jumps": self._clock_jumps,
             "side files fail": self._side_files_fail,
@@ -261,8 +264,25 @@ class Faults:
 
     def _may_lose_power(self) -> bool:
         """Return False if an array with automatic failover may have the only copy of a cached write."""
+        return self._may_lose_any_cache() or self._sites.is_failover_ready
+
+    def _may_lose_any_cache(self) -> bool:
+        """Return True if no acknowledged write is cached, or if the checkers know which ones a loss may undo."""
         features = self._sites.features
-        return not features.needs_arbiter or features.writes_through or self._sites.is_failover_ready
+        return not (features.needs_arbiter and features.may_cache) or features.writes_through
+
+    def _both_lost_power(self) -> None:
+        """Cut the power of both arrays at the same instant. They return independently."""
+        if self._may_lose_any_cache() and not any(array.name in self._busy for array in self._arrays):
+            self._journal.fault("both arrays lost power")
+            for array in self._arrays:
+                self._array_down(array, power=True)
+
+    def _file_system_died(self) -> None:
+        array = self._random.choice(self._arrays)
+        if self._may_lose_any_cache() and array.name not in self._busy:
+            self._sites.kill_file_system(array)
+            self._begin("file system died", array.name, array.start, 4.0)
 
     def _roll_back_array(self, backups: Backups) -> None:
         """Cut an array's power and restore its disk from a backup before it restarts."""
@@ -336,6 +356,13 @@ class Faults:
         seconds = 5.0 * self._random.random() ** 2
         self._journal.fault("disk stalls", array.name, f"for {seconds:.3f} s")
         array.disk.device.stalled_until = array.state.device.stalled_until = self._loop.time() + seconds
+
+    def _flushes_slow(self) -> None:
+        array = self._random.choice(self._arrays)
+        name = array.name + " flushes"
+        if name not in self._busy:
+            array.disk.device.flush_seconds = self._random.choice((0.3, 1.5, 4.0))
+            self._begin("flushes slow", name, partial(setattr, array.disk.device, "flush_seconds", 0.0), 8.0)
 
     def _flush_fails(self) -> None:
         """Make an array's next flush fail. The disk then works again, but may have lost writes."""

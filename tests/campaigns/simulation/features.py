@@ -41,6 +41,19 @@ class Scenario(Enum):
 
     UNNOTICED_TAKEOVER = auto()
     """One takeover between a host's write and its flush, while the primary is paused."""
+    LOST_CACHES = auto()
+    """Page caches are lost under a host that keeps running and never flushes."""
+
+
+class Loss(Enum):
+    """A way to lose page caches, just after a write has got GOOD."""
+
+    FILE_SYSTEM = "file system died"
+    """One array's file system dies, and is mounted again without a reboot."""
+    SURVIVOR = "survivor lost power"
+    """The link fails, and then the array that continues loses power."""
+    ONE_ARRAY = "array lost power"
+    BOTH_ARRAYS = "both arrays lost power"
 
 
 @dataclass(frozen=True)
@@ -81,7 +94,13 @@ class Features:
     """Probability that a host flushes after a write, as a database does."""
     has_write_cache: bool = False
     """Whether the volumes have their write cache on, so that only a flush or FUA makes a write durable."""
+    switches_cache: bool = False
+    """Whether the write cache gets the other setting at some time during the faults."""
     scenario: Scenario | None = None
+    losses: tuple[Loss, ...] = ()
+    """The faults of ``Scenario.LOST_CACHES``."""
+    unreplicated: tuple[str, ...] = ()
+    """The volumes that belong to no pair."""
     # The remaining features apply to active/passive pairs only.
     reports_staleness: bool = False
     """Whether the arrays have a witness although their pairs are active/passive."""
@@ -101,7 +120,16 @@ class Features:
     switches_failover: bool = False
     """Whether the group has a fence level for a part of the transient faults."""
     writes_through: bool = False
-    """Whether all writes of the cluster have FUA, so that they must survive any number of power losses."""
+    """Whether all writes of the cluster have FUA, so that they survive any power loss even if the cache is on."""
+
+    @property
+    def volumes(self) -> tuple[str, ...]:
+        return *self.pairs, *self.unreplicated
+
+    @property
+    def may_cache(self) -> bool:
+        """Whether the write cache is on at any time. Otherwise no fault excuses the loss of an acknowledged write."""
+        return self.has_write_cache or self.switches_cache
 
     @property
     def needs_arbiter(self) -> bool:
@@ -131,11 +159,37 @@ def is_active_active(seed: int) -> bool:
 
 
 def draw_features(seed: int) -> Features:
+    if (random := Random(f"lost caches in {seed}")).random() < 0.12:
+        return _draw_lost_caches(random, is_active_active=is_active_active(seed))
     return _add_write_cache(_add_commits(_draw_pairs_and_faults(seed), seed), seed)
 
 
+def _draw_lost_caches(random: Random, *, is_active_active: bool) -> Features:
+    pairs = random.choice(((DATA, LOG), (DATA, LOG), (DATA,)))
+    has_auto_failover = not is_active_active and random.random() < 0.5
+    has_write_cache, switches_cache = random.choice(((False, False),) * 4 + ((True, False),) * 2)
+    return Features(
+        pairs,
+        group=pairs if random.random() < 0.5 else (),
+        is_active_active=is_active_active,
+        uses_leases=random.random() < 0.3,
+        has_shims=False,
+        has_write_cache=has_write_cache,
+        switches_cache=switches_cache,
+        scenario=Scenario.LOST_CACHES,
+        losses=tuple(random.sample(tuple(Loss), random.choice((1, 1, 2, 4)))),
+        unreplicated=() if LOG in pairs else (LOG,),
+        reports_staleness=has_auto_failover,
+        has_auto_failover=has_auto_failover,
+    )
+
+
 def _add_write_cache(features: Features, seed: int) -> Features:
-    return replace(features, has_write_cache=Random(f"write cache in {seed}").random() < 0.5)
+    random = Random(f"write cache in {seed}")
+    features = replace(features, has_write_cache=random.random() < 0.35)
+    has_faults = features.schedule in (Schedule.TRANSIENT, Schedule.PERSISTENT) and features.scenario is None
+    can_switch = has_faults and features.change is None and not features.turned_back
+    return replace(features, switches_cache=can_switch and random.random() < (0.4 if features.has_write_cache else 0.1))
 
 
 def _add_commits(features: Features, seed: int) -> Features:

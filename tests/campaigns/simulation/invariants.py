@@ -9,8 +9,9 @@ class Invariant(Enum):
     # Data
     LINEARIZABILITY = "each block has one linearizable history over all paths"
     NO_LOST_WRITE = "an active/passive pair loses no acknowledged write, and returns no stale data"
+    SURVIVING_WRITES = "a lost page cache takes no acknowledged write with it, unless the write cache is on"
     ONE_CONTENT = "an S-VOL returns no other data than its P-VOL, unless it was split for that or is a quorum disk"
-    DURABLE_WRITE = "a write gets GOOD at a site that serves alone only if it is durable, unless the write cache is on"
+    DURABLE_WRITE = "unless the write cache is on, a write gets GOOD only if it is durable at each replica in sync"
     DURABLE_FLUSH = "a flush or a FUA write gets GOOD only if its writes are durable at both arrays, or at the survivor"
     EQUAL_REPLICAS = "the replicas of an idle pair in PAIR are equal"
     DIRTY_BITS = "every region that differs between the replicas is dirty"

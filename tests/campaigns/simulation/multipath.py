@@ -327,8 +327,9 @@ class MultipathHost(HostMachine):
         finally:  # also if the host loses power
             path.in_flight[command.pair] -= 1
             verdict = self._record(command, unknown, outcome)
-        if verdict is Verdict.GOOD and command.kind is Kind.WRITE:
-            self._durability.on_write_acknowledged(mirrored, path.array, fua=_has_fua(value))
+        if verdict is Verdict.GOOD and command.kind is not Kind.READ:
+            fua = command.kind is Kind.WRITE and _has_fua(value)
+            self._durability.on_write_acknowledged(mirrored, path.array, fua=fua)
         if verdict is Verdict.RESCAN:
             path.drop_disk(command.pair)
         path.reattach_when_idle(command.pair)

@@ -22,10 +22,10 @@ class SideFileDisk:
         self.error_rate = 0.0
         """The probability that an operation fails, in addition to the faults of the device."""
 
-    async def access(self, seconds: float, *, is_write: bool = True) -> None:
+    async def access(self, seconds: float, *, is_write: bool = True, is_flush: bool = False) -> None:
         """Take the time of one operation. Raises ``VolumeError`` if it fails."""
         device = self.disk.device
-        await device.wait(seconds, device.write_seconds if is_write else 0.0)
+        await device.wait(seconds, is_write * device.write_seconds + is_flush * device.flush_seconds)
         if device.fails(max(self.error_rate, device.write_error_rate if is_write else device.read_error_rate)):
             raise MediumFailure("simulated")
 
@@ -127,7 +127,7 @@ class SimulatedSideFile(Volume):
     async def flush(self) -> None:
         last = self._count
         try:
-            await self._storage.access(0.002)
+            await self._storage.access(0.002, is_flush=True)
         except MediumFailure:
             self.durable = self.sample(self._storage.disk.random)  # as in Linux, the cache keeps the lost data
             self._unflushed.clear()

@@ -56,7 +56,7 @@ class SimulatedSites(Environment):
         self.link = self.network.path(a.name, b.name), self.network.path(b.name, a.name)
         self.operator = Process("operator", self.network.machine("operator"), self.loop)
         self.lost_power: Callable[[str], None] = lambda serial: None
-        """Called with the serial number of an array that has lost power."""
+        """Called with the serial number of an array that has lost its page cache, with or without its power."""
         self.copying_ahead: Callable[[SimulatedArray], None] = lambda array: None
         """Called when an array starts to copy regions to a snapshot ahead of a writer."""
 
@@ -77,6 +77,11 @@ class SimulatedSites(Environment):
         array.kill(power=power)
         if power:
             self.lost_power(array.serial)
+
+    def kill_file_system(self, array: SimulatedArray) -> None:
+        """Let an array lose its page cache and its process without a reboot, and inform the checkers."""
+        array.kill_file_system()
+        self.lost_power(array.serial)
 
     def accept_half_copies(self) -> None:
         """Follow the advice to run ``volume accept``, which can concern either site."""
