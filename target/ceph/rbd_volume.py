@@ -73,6 +73,9 @@ class RbdVolume(NetworkVolume):
     async def flush(self) -> None:
         """Do nothing, because acknowledged writes are already durable."""
 
+    def skip_flush(self) -> bool:
+        return True
+
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         """Write zeroes, which deallocates if possible.
 

@@ -38,7 +38,7 @@ class Batcher(Generic[Item, Result]):
     ) -> None:
         self._execute = execute
         self._limit = limit
-        self.concurrency = concurrency
+        self._concurrency = concurrency
         self._is_urgent = is_urgent
         self._needs_task = needs_task
         self._should_wait = should_wait
@@ -58,7 +58,7 @@ class Batcher(Generic[Item, Result]):
             return result
         self._items.append(item)
         self._waiting.append(result)
-        if len(self._items) == 1 and len(self._running) < self.concurrency:
+        if len(self._items) == 1 and len(self._running) < self._concurrency:
             self._start(at_once=False)
         return result
 

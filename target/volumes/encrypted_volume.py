@@ -160,6 +160,9 @@ class EncryptedVolume(VolumeFilter):
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         await self.backing.write_atomic(offset_bytes, await _run_cipher(self._encrypt, offset_bytes, data))
 
+    def skip_flush(self) -> bool:
+        return self.backing.skip_flush()
+
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         await self.backing.unmap(offset_bytes, length_bytes)
 

@@ -1,8 +1,9 @@
 """The writes that a file has lost to writeback errors. [IO]
 
-Linux reports a writeback error only once and then discards the data. After such an error, every flush and FUA write
-fails until all possibly lost ranges have been rewritten (``unflushed_writes``). The ranges that a killed predecessor
-process left unflushed are unknown, so an error in the first flush after startup affects the whole volume.
+Linux reports a writeback error only once and then discards the data. The unacknowledged writes in flight then fail. If
+there were cached writes, every flush and FUA write fails until their ranges have been rewritten (``unflushed_writes``).
+The ranges that a killed predecessor process left unflushed are unknown, so an error in the first flush after startup
+affects the whole volume.
 
 After a failed writeback or fallocate(2), the page cache can differ from the disk. The affected ranges are evicted
 before any further I/O (``stale_pages``), so a read returns only data that the disk has or will get.
@@ -26,6 +27,7 @@ class LostWrites:
         self._file = file
         self.errors = WriteBackErrors(file.descriptor)
         self._errors_seen = 0
+        self._has_logged_failure = False  # since the last successful flush
         self.stale_pages = StalePages(file.descriptor, self.errors, file.inline_blockers)
         self.unflushed = UnflushedWrites(self.invalidate_cache)
         self.needs_first_flush = False
@@ -48,7 +50,7 @@ class LostWrites:
     def on_flushed(self, number: int) -> None:
         """Record that the flush ``number`` has succeeded. Raises MediumFailure if earlier writes are still lost."""
         self.unflushed.end_flush(number)
-        self.needs_first_flush = False
+        self.needs_first_flush = self._has_logged_failure = False
         if self.unflushed.lost_ranges:  # saves a Python call for each flush
             self.raise_if_any()
 
@@ -61,26 +63,27 @@ class LostWrites:
         return had_lost_writes
 
     def collect_errors(self) -> None:
-        """If the kernel has reported a new writeback error, mark all unflushed ranges as lost. Log the first loss."""
-        if self._errors_seen != self.errors.count:
-            self._errors_seen = self.errors.count
-            had_lost_writes = bool(self.unflushed.lost_ranges)
-            is_inherited = self.needs_first_flush
-            self.unflushed.mark_all_lost(self._file.size_bytes)
-            self.needs_first_flush = False
+        """If the kernel has reported a new writeback error, record that all unflushed ranges were dropped."""
+        if self._errors_seen == self.errors.count:
+            return
 
-            lost = self.unflushed.lost_ranges
-            if had_lost_writes or not lost:
-                return
+        self._errors_seen = self.errors.count
+        had_lost_writes = bool(self.unflushed.lost_ranges)
+        self.unflushed.mark_all_lost(self._file.size_bytes)
+        if not had_lost_writes:
+            self._log_error()
+        self.needs_first_flush = False
 
-            if is_inherited:
-                log.error(
-                    "%s: writeback of data from before this start failed; any block may be lost, and"
-                    " every flush fails until hosts or FORMAT UNIT rewrite the whole volume, or an"
-                    " operator accepts the loss (see pairvol health)",
-                    self._file.path,
-                )
-                return
+    def _log_error(self) -> None:
+        lost = self.unflushed.lost_ranges
+        if lost and self.needs_first_flush:
+            log.error(
+                "%s: writeback of data from before this start failed; any block may be lost, and"
+                " every flush fails until hosts or FORMAT UNIT rewrite the whole volume, or an"
+                " operator accepts the loss (see pairvol health)",
+                self._file.path,
+            )
+        elif lost:
             log.error(
                 "%s: writeback failed; %d bytes in %d ranges may be lost, and every flush fails until hosts or"
                 " FORMAT UNIT rewrite them",
@@ -88,6 +91,14 @@ class LostWrites:
                 sum(length for _, length in lost),
                 len(lost),
             )
+        elif self.unflushed.open_changes and not self._has_logged_failure:
+            self._has_logged_failure = True
+            log.error("%s: writeback failed; writes in flight fail, but no acknowledged write is lost", self._file.path)
+
+    def evict_and_drain(self) -> None:
+        """After a writeback error, evict the stale pages. Count further errors now, not at a later flush. Blocks."""
+        self.stale_pages.evict()
+        self.errors.drain()
 
     def invalidate_cache(self, ranges: list[Range]) -> None:
         if not self._file.is_in_memory:  # there, the cache is the disk

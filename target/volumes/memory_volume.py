@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 
-from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent
+from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent, Writes
 from target.volume import Volume
 
 CHUNK_BYTES = 64 << 10
@@ -66,6 +66,14 @@ class MemoryVolume(Volume):
         return result
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
+        self._copy_in(offset_bytes, data)
+
+    def commit_now(self, writes: Writes) -> bool:
+        for offset_bytes, data in writes:
+            self._copy_in(offset_bytes, data)
+        return True
+
+    def _copy_in(self, offset_bytes: int, data: Buffer) -> None:
         index, start = divmod(offset_bytes, CHUNK_BYTES)
         end = start + len(data)
         if end <= CHUNK_BYTES:  # the usual case
@@ -90,6 +98,9 @@ class MemoryVolume(Volume):
 
     async def flush(self) -> None:
         return
+
+    def skip_flush(self) -> bool:
+        return True
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         for index in self._find_chunks(offset_bytes, length_bytes):

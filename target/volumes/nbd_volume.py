@@ -2,6 +2,10 @@
 
 A server crash loses unflushed writes, and hosts would not notice because they see no power failure. All writes since
 the last flush are therefore retained in memory and replayed after a reconnect, before any other request.
+
+A failed flush causes such a replay too, and the writes that fail with it are not exempt: the client cannot evict a
+server's stale pages, so only the replay makes the disk agree with them. No completed write is thus ever dropped, and
+this store has neither lost writes nor a need for ``Volume.unacknowledged``.
 """
 
 import asyncio
@@ -257,6 +261,9 @@ class NbdVolume(NetworkVolume):
         async with self._flush_lock:
             if self._flushed_count < wanted or self._needs_first_flush:
                 await self._timed_request(self.io_counters.flushes, self._submit_flush, deadline)
+
+    def skip_flush(self) -> bool:
+        return not (self._unflushed or self._needs_first_flush)
 
     async def block_status(
         self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS

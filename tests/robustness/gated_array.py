@@ -14,7 +14,7 @@ from typing import Any
 
 from initiator_shim.named_commands import build_command
 from storage_model.standards.iscsi_pdu import NopInPdu, NopOutPdu, Pdu, ScsiCommandPdu, ScsiResponsePdu, lun_to_bytes
-from storage_model.volume import Buffer
+from storage_model.volume import Buffer, Writes
 from target.iscsi.connection import Connection, Phase
 from target.iscsi.events import Limits, TargetDescription
 from target.iscsi.outstanding_commands import OutstandingCommand
@@ -61,6 +61,9 @@ class GatedVolume(MemoryVolume):
         finally:
             self.waiting -= 1
         await super().write(offset_bytes, data, fua=fua)
+
+    def commit_now(self, writes: Writes) -> bool:
+        return False
 
     def _in_thread(self, offset_bytes: int, data: Buffer) -> None:
         """Wait for the gate and record the write, even if the caller has been cancelled."""

@@ -171,6 +171,14 @@ class FakeDisk(MemoryVolume):
     async def close(self) -> None:
         """Keep the contents, so that the disk can be attached again."""
 
+    def commit_now(self, writes: Writes) -> bool:
+        """Decline, as a busy disk does, so that holds and faults apply to each durable write."""
+        return False
+
+    def skip_flush(self) -> bool:
+        """Decline, so that ``calls`` has each flush."""
+        return False
+
     def _read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
         self._raise_fault(self._record(Call("read", offset_bytes, length_bytes)))
         return self.contents(offset_bytes, length_bytes)

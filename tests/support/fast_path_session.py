@@ -25,7 +25,7 @@ from target.runtime.event_loop import new_event_loop
 from target.scsi.device_server import DeviceServer
 from target.scsi.fast_path_unit import FastPathUnit
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
-from target.volumes import file_system
+from target.volumes import blocking_io, file_system
 from target.volumes.file_volume import FileVolume
 from tests.support.cdbs import TEST_UNIT_READY
 from tests.support.iscsi_driver import NAMES, TARGET
@@ -201,6 +201,7 @@ class Disk:
         self.frozen_descriptor = -1
         self._monkeypatch = monkeypatch
         monkeypatch.setattr(os, "pwrite", self._slow(os.pwrite))
+        monkeypatch.setattr(blocking_io, "write_durably", self._slow(blocking_io.write_durably))
 
     def _slow(self, call: Callable[..., int]) -> Callable[..., int]:
         def wait_and_call(descriptor: int, *arguments: object) -> int:

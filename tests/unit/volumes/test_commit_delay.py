@@ -100,7 +100,7 @@ def test_group_does_not_wait_for_a_backlog_that_arises_during_its_delay(with_hos
         writing = asyncio.create_task(host.write(1))
         for _ in range(5):
             await asyncio.sleep(0)
-        assert host.volume.unflushed.recent
+        assert not writing.done()
         assert host.volume.write_now([((1 << 20) + 8192 * n, bytes(PAGE_BYTES)) for n in range(BACKLOG_WRITES + 1)])
 
         assert await writing == [None]
@@ -156,7 +156,7 @@ def test_loop_keeps_running_if_a_short_flush_hangs(with_host, monkeypatch):
     with_host(scenario)
 
 
-def test_failure_of_a_short_flush_fails_its_writes_and_later_flushes(with_host):
+def test_failure_of_a_short_flush_fails_its_writes_and_no_later_ones(with_host):
     def fail():
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
@@ -165,8 +165,7 @@ def test_failure_of_a_short_flush_fails_its_writes_and_later_flushes(with_host):
         host.during_flush = fail
         errors = await host.write(4)
         host.during_flush = lambda: None
-        with pytest.raises(MediumFailure):
-            await host.volume.flush()
+        assert await host.write(4) == [None] * 4
         assert [type(error) for error in errors] == [MediumFailure] * 4
         assert host.flushes[0] == (4, True)
 

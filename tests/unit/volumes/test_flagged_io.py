@@ -125,7 +125,7 @@ async def test_write_back_error_during_fua_write_fails_later_flushes(system: Sys
     system.sync_errors = [errno.EIO]
     with pytest.raises(MediumFailure):
         await volume.write(0, PAGE, fua=True)
-    assert volume.unflushed.lost_ranges == [(0, 4096), (8192, 4096)]
+    assert volume.unflushed.lost_ranges == [(8192, 4096)]
     with pytest.raises(MediumFailure):
         await volume.flush()
 

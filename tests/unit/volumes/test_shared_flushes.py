@@ -12,7 +12,6 @@ import pytest
 from storage_model.volume import MediumFailure, SpaceExhausted
 from target.volumes import blocking_io, file_volume, shared_flushes, write_back_errors
 from target.volumes.file_volume import FileVolume
-from target.volumes.flush_predictor import MIN_CONFIDENCE
 from target.volumes.shared_flushes import BACKLOG_BYTES, BACKLOG_WRITES, MAX_CONCURRENT_FLUSHES
 
 PAGE = b"x" * 4096
@@ -100,16 +99,6 @@ async def start_commit(volume: FileVolume, disk: GatedDisk) -> tuple["asyncio.Fu
     return submit(volume), await disk.next_sync()
 
 
-async def start_early_flush(volume: FileVolume, disk: GatedDisk, data: bytes = PAGE) -> Sync:
-    """Commit as a log does, and then only write."""
-    for _ in range(MIN_CONFIDENCE):
-        flush, sync = await start_commit(volume, disk)
-        sync.finish()
-        await flush
-    await volume.write(0, data)
-    return await disk.next_sync()
-
-
 async def test_simultaneous_flushes_and_fua_writes_share_one_fdatasync(volume, disk):
     commands = asyncio.gather(volume.flush(), volume.write(0, PAGE, fua=True), return_exceptions=True)
     await asyncio.sleep(0)
@@ -127,7 +116,7 @@ async def test_fua_write_and_flush_of_a_host_with_o_dsync_wait_for_the_disk_once
     disk.open()
     await volume.flush()
     disk.syncs.clear()
-    for commits in range(1, 2 * MIN_CONFIDENCE):
+    for commits in range(1, 4):
         await volume.write(0, bytes(length), fua=True)
         await volume.flush()
         assert len(disk.syncs) + len(disk.durable_writes) == commits
@@ -161,11 +150,11 @@ async def test_failed_fdatasync_fails_its_whole_group_and_the_overlapping_one(vo
     assert [type(error) for error in await asyncio.gather(*group)] == [expected] * 2
     succeeding.finish()
     assert isinstance(await overlapping, MediumFailure)
-    assert volume.unflushed.lost_ranges == [(0, 4096), (8192, 4096), (16384, 4096)]
+    assert volume.unflushed.lost_ranges == [(0, 4096)]  # only the cached write
 
 
 @pytest.mark.parametrize("fua", [False, True])
-async def test_write_that_outlasts_a_successful_and_a_failed_flush_counts_as_lost(volume, disk, monkeypatch, fua):
+async def test_write_that_outlasts_a_failed_flush_fails_or_counts_as_lost(volume, disk, monkeypatch, fua):
     pwrite = os.pwrite
     may_return = threading.Event()
     monkeypatch.setattr(os, "pwrite", lambda *arguments: may_return.wait(10) and pwrite(*arguments))
@@ -177,7 +166,8 @@ async def test_write_that_outlasts_a_successful_and_a_failed_flush_counts_as_los
     disk.open()
     may_return.set()
     assert [isinstance(result, MediumFailure) for result in await writing] == [fua]
-    assert isinstance(await submit(volume), MediumFailure)
+    assert volume.has_lost_writes != fua
+    assert isinstance(await submit(volume), MediumFailure) != fua
 
 
 async def test_failed_fua_write_does_not_fail_the_rest_of_its_group(volume, disk, monkeypatch):
@@ -284,53 +274,18 @@ async def test_flush_covers_an_aborted_write_that_has_outlasted_the_previous_flu
     assert len(disk.syncs) == 2
 
 
-@pytest.mark.parametrize("data", [PAGE, 128 * PAGE], ids=["inline", "in a thread"])
 @pytest.mark.parametrize(("code", "expected"), [(0, type(None)), (errno.EIO, MediumFailure)])
-async def test_flushes_wait_for_an_early_flush_and_get_its_result(volume, disk, data, code, expected):
-    early = await start_early_flush(volume, disk, data)
-    aborted = asyncio.create_task(volume.flush())
-    flushes = [submit(volume), submit(volume)]
-    await volume.block_status(0, 4096)  # lets the event loop run
-    aborted.cancel()
-    assert not any(flush.done() for flush in flushes)
-    early.finish(code)
-    disk.open()
-    assert [type(result) for result in await asyncio.gather(*flushes)] == [expected] * 2
-    assert disk.syncs[-1] is early
+async def test_flush_is_not_skipped_while_the_flush_of_its_writes_is_in_flight(volume, disk, code, expected):
+    first, running = await start_commit(volume, disk)
+    assert not volume.skip_flush()
+    second = submit(volume)
+    own = await disk.next_sync()
 
-
-async def test_write_after_an_early_flush_gets_a_flush_of_its_own(volume, disk):
-    early = await start_early_flush(volume, disk)
-    await volume.write(0, PAGE)
-
-    flush = submit(volume)
-    disk.open()
-
-    assert await flush is None
-    assert disk.syncs[-1] is not early
-
-
-async def test_early_flush_does_not_count_for_a_later_write(volume, disk):
-    early = await start_early_flush(volume, disk)
-    flush, own = await start_commit(volume, disk)
-    early.finish()
-    own.finish(errno.EIO)
-    assert isinstance(await flush, MediumFailure)
-
-
-@pytest.mark.parametrize("is_accepted", [False, True])
-async def test_next_flush_gets_the_error_of_an_early_flush_unless_the_loss_is_accepted(volume, disk, is_accepted):
-    has_failed = asyncio.Event()
-    volume.unflushed.on_lost_changed = lambda ranges: has_failed.set()
-    (await start_early_flush(volume, disk)).finish(errno.ENOSPC)
-    await has_failed.wait()
-    disk.open()
-    await volume.write(0, PAGE)  # a log rewrites its last page
-    if is_accepted:
-        volume.clear_lost_writes()
-    else:
-        assert isinstance(await submit(volume), SpaceExhausted)
-    assert await submit(volume) is None
+    running.finish(code)
+    await first
+    own.finish()
+    assert type(await second) is expected
+    assert volume.skip_flush() == (not code)
 
 
 @pytest.mark.parametrize("has_other_write", [False, True])
@@ -370,4 +325,4 @@ async def test_writeback_error_during_a_successful_durable_write_is_logged(volum
         patch.setattr(write_back_errors, "_consume_error", lambda descriptor: True)
         with pytest.raises(MediumFailure):
             await volume.write_through(0, PAGE)
-    assert "4096 bytes in 1 ranges may be lost" in caplog.text
+    assert caplog.text.count("writes in flight fail, but no acknowledged write is lost") == 1

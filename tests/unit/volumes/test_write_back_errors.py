@@ -74,13 +74,13 @@ async def test_later_flushes_also_fail_after_a_write_back_error(volume, disk):
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
 async def test_flush_fails_after_a_large_fua_write_with_eio_but_not_enospc(volume, disk, code):
     """With RWF_DSYNC, ENOSPC can occur before anything is written, in which case no data is lost."""
-    await volume.write(8192, PAGE)
+    await volume.write(2 << 20, PAGE)
     disk.errors = [code]
     with pytest.raises(MediumFailure if code == errno.EIO else SpaceExhausted):
         await volume.write(0, PAGE * 256, fua=True)
     if code == errno.EIO:
-        await fails(volume.flush(), 0)
-        await fails(volume.write(65536, PAGE, fua=True), 0)
+        await fails(volume.flush(), 2 << 20)
+        await fails(volume.write(65536, PAGE, fua=True), 2 << 20)
     else:
         await volume.flush()
 
