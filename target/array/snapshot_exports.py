@@ -8,7 +8,7 @@ The writes to an export have a quota, and stop early enough to leave space for t
 
 import logging
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -97,6 +97,9 @@ class ExportedVolume(Volume):
         self._check_exported()
         if self._overlay is not None:
             await self._overlay.flush()
+
+    def unacknowledged(self, extents: Sequence[tuple[int, int]]) -> AbstractContextManager[None]:
+        return nullcontext() if self._overlay is None else self._overlay.unacknowledged(extents)
 
     async def close(self) -> None:
         self.end()

@@ -3,8 +3,8 @@
 It lies between the snapshot filter and the backing store, so snapshots, backups and replication see a complete volume.
 Nothing is ever written to the point. *Flattening* copies the remaining regions, like QEMU's ``block-stream``.
 
-The map is a file of its own, so that the flattened store is an ordinary one. Each mark is durable before its write
-completes. A flush or a FUA write therefore concerns only the store, and the regions that it has use the fast path.
+The map is a file of its own, so that the flattened store is an ordinary one. The regions that the store has use the
+fast path.
 """
 
 from asyncio import create_task, gather, shield
@@ -102,9 +102,6 @@ class BackedVolume(CopyOnWrite):
         if self._space_limit is not None:
             await self._space_limit.check_space(copied_bytes, is_low_priority=True)
 
-    async def _write_marks(self, offset_bytes: int, sectors: Buffer) -> None:
-        await self.map_file.write(offset_bytes, sectors, fua=True)
-
     async def load(self) -> None:
         await super().load()
         await self.map_file.flush()  # a killed process may have left a mark in the page cache
@@ -140,6 +137,12 @@ class BackedVolume(CopyOnWrite):
 
     def write_now(self, writes: Writes) -> bool:
         return self._has_all(writes) and self.backing.write_now(writes)
+
+    def commit_now(self, writes: Writes) -> bool:
+        return self._has_all(writes) and self.backing.commit_now(writes)
+
+    def skip_flush(self) -> bool:
+        return self.backing.skip_flush()
 
     def readv_now(self, offset_bytes: int, buffers: list[memoryview]) -> bool:
         return self.has(offset_bytes, sum(map(len, buffers))) and self.backing.readv_now(offset_bytes, buffers)
@@ -205,14 +208,13 @@ class BackedVolume(CopyOnWrite):
     async def _fill(self, regions: range, *, is_zeros: bool) -> None:
         if not (new := await self._list_missing(regions)):
             return
-        with self._copying(new):
+        async with self._adding(new):
             for run in new:
                 offset, length = self._locate(run.start, len(run))
                 if is_zeros:
                     await self.backing.unmap(offset, length)
                 else:
                     await self.backing.write(offset, await self._read_base(offset, length))
-            await self._commit(new)
 
     async def stop_filling(self) -> None:
         """Refuse further calls of :meth:`fill`, and wait for those in flight."""

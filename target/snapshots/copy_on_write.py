@@ -2,14 +2,14 @@
 
 A *map* has one sector that identifies its owner, and then one byte per region of the base, which is ``_PRESENT`` if the
 writable store has the region. The first write to a region copies the rest of the region from the base, flushes, and
-then marks the region. A mark therefore never reaches the disk before its data. The store may have anything in a region
-without a mark, such as the remains of a failed write.
+then durably marks the region. A mark therefore never reaches the disk before its data, and a host's flush concerns only
+the store. The store may have anything in a region without a mark, such as the remains of a failed write.
 """
 
 from abc import abstractmethod
 from asyncio import Event, Lock
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, asynccontextmanager
 
 from storage_model.pair.dirty_bitmap import PAGE_REGIONS, REGION_BYTES, DirtyBitmap
 from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent
@@ -56,6 +56,7 @@ class CopyOnWrite(VolumeFilter):
         self._marks = DirtyBitmap(base_bytes)
         self._copies = DirtyBitmap(base_bytes)  # the regions whose first write is in flight
         self._copy_ended = Event()
+        self._unflushed_marks = DirtyBitmap(base_bytes)
         self._mark_lock = Lock()
 
     @property
@@ -149,6 +150,9 @@ class CopyOnWrite(VolumeFilter):
         extents = await self._store.block_status(self._data_at + offset_bytes, length, limit)
         return [Extent(each.offset_bytes - self._data_at, each.length_bytes, each.is_mapped) for each in extents]
 
+    def unacknowledged(self, extents: Sequence[tuple[int, int]]) -> AbstractContextManager[None]:
+        return self.backing.unacknowledged([(self._data_at + offset, length) for offset, length in extents])
+
     async def _change(self, offset_bytes: int, length_bytes: int, apply: Callable[[], Awaitable[None]]) -> None:
         """Call ``apply``, which overwrites a range in the store, and add the regions that the store lacks."""
         new = await self._list_missing(self._find_regions(offset_bytes, length_bytes))
@@ -161,12 +165,11 @@ class CopyOnWrite(VolumeFilter):
         end = offset_bytes + length_bytes
         partial = [(start, length) for start, length in edges if start < offset_bytes or end < start + length]
 
-        with self._copying(new):
+        async with self._adding(new):
             await self._admit(len(partial) * REGION_BYTES)
             for start, length in partial:
                 await self._store.write(self._data_at + start, await self._read_base(start, length))
             await apply()
-            await self._commit(new)
 
     def _locate(self, region: int, count: int = 1) -> tuple[int, int]:
         """Return the offset and the length in bytes of ``count`` regions, up to the end of the base."""
@@ -179,31 +182,37 @@ class CopyOnWrite(VolumeFilter):
             await self._copy_ended.wait()
         return [run for is_present, run in self._split(regions) if not is_present]
 
-    @contextmanager
-    def _copying(self, runs: Sequence[range]) -> Iterator[None]:
-        """Hold other writes to ``runs``, which :meth:`_list_missing` has just returned, during the block."""
+    @asynccontextmanager
+    async def _adding(self, runs: Sequence[range]) -> AsyncIterator[None]:
+        """Let the block fill ``runs``, which :meth:`_list_missing` has just returned. Then flush and mark them.
+
+        Other writes to these regions wait meanwhile.
+        """
         for run in runs:
             self._copies.set_range(run)
         try:
-            yield
+            with self.unacknowledged([self._locate(run.start, len(run)) for run in runs]):
+                yield
+                await self._store.flush()
+            await self._mark(range(runs[0].start, runs[-1].stop))  # the regions between the runs are marked already
         finally:
             for run in runs:
                 self._copies.clear_range(run)
             self._copy_ended.set()
             self._copy_ended.clear()
 
-    async def _commit(self, runs: Sequence[range]) -> None:
-        """Flush the store, and mark the ``runs`` of :meth:`_list_missing`. The map's next flush makes that durable."""
-        regions = range(runs[0].start, runs[-1].stop)  # those between the runs are marked already
+    async def _mark(self, regions: range) -> None:
+        """Durably mark ``regions``, whose data has been flushed. Concurrent calls share a flush."""
         first = regions.start - regions.start % SECTOR_BYTES
         end = regions.stop + -regions.stop % SECTOR_BYTES
-        added = ((1 << len(regions)) - 1) << (regions.start - first)
 
-        await self._store.flush()
-        async with self._mark_lock:
-            sectors = _encode_marks(self._marks.get_bits(first, end) | added, end - first)
-            await self._write_marks(SECTOR_BYTES + first, sectors)
+        self._unflushed_marks.set_range(regions)  # a concurrent write of the same sector must keep them
+        try:
+            with self._map.unacknowledged([(SECTOR_BYTES + first, end - first)]):
+                async with self._mark_lock:
+                    bits = self._marks.get_bits(first, end) | self._unflushed_marks.get_bits(first, end)
+                    await self._map.write(SECTOR_BYTES + first, _encode_marks(bits, end - first))
+                await self._map.flush()
             self._marks.set_range(regions)
-
-    async def _write_marks(self, offset_bytes: int, sectors: Buffer) -> None:
-        await self._map.write(offset_bytes, sectors)
+        finally:
+            self._unflushed_marks.clear_range(regions)

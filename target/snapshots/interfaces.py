@@ -1,6 +1,7 @@
 """The interfaces between ``ArraySnapshots``, the snapshots of one volume, and their storage. [C]"""
 
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from contextlib import AbstractContextManager
 from typing import Protocol, TypeAlias
 
 from storage_model.pair.dirty_bitmap import DirtyBitmap
@@ -90,6 +91,7 @@ class ExportOverlay(Protocol):
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None: ...
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None: ...
     async def flush(self) -> None: ...
+    def unacknowledged(self, extents: Sequence[tuple[int, int]]) -> AbstractContextManager[None]: ...
 
 
 class ExportOverlays(Protocol):

@@ -1,7 +1,7 @@
 """The copy-on-write overlays that receive the writes to the writable exports of a volume's snapshots. [C]
 
 An overlay is a sparse side file, stored under the negated number of its snapshot. It has the map of ``CopyOnWrite``,
-and then the data of each region, at its offset in the volume. The host's next flush makes a new mark durable.
+and then the data of each region, at its offset in the volume.
 
 A change that would exceed the export's quota fails with ``SpaceExhausted``.
 """
@@ -71,9 +71,8 @@ class Overlay(CopyOnWrite):
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         await self._check_space(len(data))
-        await self._change(offset_bytes, len(data), lambda: self._store.write(self._data_at + offset_bytes, data))
-        if fua:  # a new mark must be durable too
-            await self.flush()
+        start = self._data_at + offset_bytes
+        await self._change(offset_bytes, len(data), lambda: self._store.write(start, data, fua=fua))
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         start = self._data_at + offset_bytes

@@ -17,6 +17,7 @@ from storage_model.snapshot import SnapshotExport
 from storage_model.volume import MAX_STATUS_EXTENTS
 from target.array.snapshot_exports import ExportedVolume
 from target.emulator.faults.write_cache import WriteCache
+from target.replication.data_path.paired_volume import PairedVolume
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.backed_volume import BackedVolume
 from target.snapshots.copy_on_write import measure_map
@@ -29,7 +30,7 @@ from tests.support.snapshot_storage import FakeCatalog, Power
 from tests.support.two_sites.pairs import Pair
 
 PAGE = 4096
-USED_BYTES = 10 * REGION_BYTES
+USED_BYTES = 12 * REGION_BYTES
 """The least size of a store. Each write method has a region of its own, so that it makes the first write to it."""
 
 
@@ -64,6 +65,18 @@ async def write_now(volume, offset, data):
     return data if volume.write_now(_halve(offset, data)) else None
 
 
+async def commit_now(volume, offset, data):
+    await volume.flush()  # a disk accepts only a lone write
+    return data if volume.commit_now([(offset, data)]) else None
+
+
+async def unacknowledged(volume, offset, data):
+    with volume.unacknowledged([(offset, len(data))]):
+        await volume.write(offset, data)
+        await volume.flush()
+    return data
+
+
 async def submit_writes(volume, offset, data):
     is_started, _ = await _complete(lambda done: volume.submit_writes(_halve(offset, data), done))
     return data if is_started else None
@@ -93,7 +106,18 @@ async def unmap(volume, offset, data):
     return bytes(len(data))
 
 
-WRITES = write, write_fua, write_now, submit_writes, submit_writes_fua, write_atomic, write_zeros, unmap
+WRITES = (
+    write,
+    write_fua,
+    write_now,
+    commit_now,
+    unacknowledged,
+    submit_writes,
+    submit_writes_fua,
+    write_atomic,
+    write_zeros,
+    unmap,
+)
 
 
 # The read methods. Each returns the data, or None if the volume has declined.
@@ -231,8 +255,10 @@ async def write_cache(below):
     # A write that the cache has not seen could not be undone.
     await volume.flush()
     before = await _read_used(volume)
+    assert not volume.commit_now([(0, b"u" * PAGE)])
     for method in write, write_now, submit_writes, write_zeros:
-        await method(volume, 0, b"u" * 2 * PAGE)
+        if await method(volume, 0, b"u" * 2 * PAGE) is not None:
+            assert not volume.skip_flush(), method.__name__
         await volume.discard(None, lun=0)
         assert await _read_used(volume) == before, method.__name__
 
@@ -370,6 +396,11 @@ def _check_state(store, volume):
     for name in "is_unmap_slow", "clear_lost_writes":
         with patch.object(store, name, return_value=True):
             assert getattr(volume, name)(), name
+    with patch.object(store, "skip_flush", return_value=False):
+        assert not volume.skip_flush() or isinstance(volume, PairedVolume)  # a pair knows that it has cached nothing
+    with patch.object(store, "unacknowledged") as open_context:
+        assert volume.unacknowledged([(PAGE, PAGE)]) is open_context.return_value
+        open_context.assert_called_once_with([(PAGE, PAGE)])
     with patch.object(store, "watch_losses") as watch_losses:
         volume.watch_losses(print)
         watch_losses.assert_called_once_with(print)

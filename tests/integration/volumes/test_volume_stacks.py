@@ -24,7 +24,9 @@ from tests.support.volume_stacks import (
 
 @each_stack
 async def test_all_methods_agree_on_memory(layers):
-    await check_stack(MemoryVolume(USED_BYTES), layers)
+    accepted = await check_stack(MemoryVolume(USED_BYTES), layers)
+    if {promoted, no_snapshot, snapshot}.issuperset(layers):
+        assert "commit_now" in accepted
 
 
 @each_stack
@@ -47,10 +49,11 @@ def test_all_methods_agree_on_a_file(tmp_path, monkeypatch, kind, layers):
     if {promoted, no_snapshot, snapshot, p_vol}.issuperset(layers):
         assert accepted >= {"read_now", "readv_now", "write_atomic"}
         assert accepted >= ({"submit_writes", "submit_reads"} if p_vol in layers else {"write_now", "read_allocated"})
+        assert "commit_now" in accepted or kind != "tmpfs" or p_vol in layers
 
 
 def test_stack_test_knows_every_method():
-    used = {"flush", "submit_flush", "skip_holes", "erase_atomic_journal", "close"}
+    used = {"flush", "submit_flush", "skip_flush", "skip_holes", "erase_atomic_journal", "close"}
     state = {"is_unmap_slow", "clear_lost_writes", "watch_losses"}
     methods = {name for name, value in vars(Volume).items() if callable(value) and not name.startswith("_")}
     assert methods - {each.__name__ for each in READS + WRITES} == used | state | {"replace_key"}
