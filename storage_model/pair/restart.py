@@ -7,6 +7,9 @@ peer still has. The cases, for one consistency group:
 - The peer has all acknowledged writes. The P-VOLs are fenced until the handshake or a forced takeover, even if this
   array is the arbiter. After a power loss, they stay fenced until the resync from the S-VOLs starts.
 - The group has continued alone, or is split or copying. Only the P-VOLs have its data, so they serve hosts.
+
+A file system can also drop its cache without a reboot, so any other unclean stop is a *possible* loss of that cache. It
+changes none of these cases, and decides only the source of the resync (``target.replication.control.unclean_stop``).
 """
 
 from collections.abc import Collection
@@ -17,9 +20,11 @@ from storage_model.pair.record import MIRRORED_STATES, PairRecord, Restart, fenc
 from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.tiebreak import is_failover_ready, registers_to_win
 
+_DOUBTS_BY_SEVERITY = (Restart.NONE, Restart.RESTARTED, Restart.UNCLEAN_STOP, Restart.LOST_POWER)
+
 
 def restart_records(
-    records: RecordsByPair, serials: tuple[str, str], now: int, *, is_active_active: bool, has_lost_power: bool
+    records: RecordsByPair, serials: tuple[str, str], now: int, restart: Restart, *, is_active_active: bool
 ) -> dict[str, PairRecord]:
     """Return the records with which a consistency group starts, given all its stored ``records``.
 
@@ -27,33 +32,36 @@ def restart_records(
     until the handshake, unless a tiebreak at the witness decides. An array that has lost unflushed writes concedes that
     tiebreak.
 
-    ``serials`` is (this array, peer), and ``now`` is the Unix time, or 0 if it is unknown.
+    ``serials`` is (this array, peer), and ``now`` is the Unix time, or 0 if it is unknown. ``restart`` is the way in
+    which the previous run has ended.
     """
     serial, peer_serial = serials
     members = {name: record for name, record in records.items() if _is_member(record)}
     p_vols = [record for record in members.values() if record.committed.p_serial == serial]
 
     # The group fails over as a whole, so the state of one member counts for all.
-    has_lost_cache = has_lost_power and not all(record.is_clean for record in members.values())
+    has_lost_power = restart is Restart.LOST_POWER
+    doubt = Restart.RESTARTED if all(record.is_clean for record in members.values()) else restart
     must_concede = has_lost_power and any(is_failover_ready(each) and not each.is_clean for each in members.values())
     is_standalone = any(_is_standalone(record, is_active_active=is_active_active) for record in p_vols)
     is_replaceable = has_peer_all_writes(p_vols, serial) and not is_standalone
 
-    def restart(record: PairRecord) -> PairRecord:
+    def change(record: PairRecord) -> PairRecord:
         is_p_vol = record.committed.role_at(serial) is PairRole.P_VOL
         has_witness = is_failover_ready(record) and bool(registers_to_win(record, serial))
-        # Fence a P-VOL from which the peer may have taken over. Either value of ``restart`` below does that.
-        if is_p_vol and is_replaceable and not (has_witness or record.is_stale(serial)):
-            # A power loss that an earlier start has recorded stays in the record until the resync.
-            is_lost = has_lost_cache or record.restart is Restart.LOST_POWER
-            suspended = suspend_record(record, now) if record.state in MIRRORED_STATES else record
-            return replace(suspended, restart=Restart.LOST_POWER if is_lost else Restart.RESTARTED)
+        if is_p_vol and is_replaceable and not record.is_stale(serial):
+            if not has_witness:
+                # Fence a P-VOL from which the peer may have taken over. An earlier start may have found a worse doubt.
+                suspended = suspend_record(record, now) if record.state in MIRRORED_STATES else record
+                return replace(suspended, restart=max(doubt, record.restart, key=_DOUBTS_BY_SEVERITY.index))
+            if doubt is Restart.UNCLEAN_STOP:
+                return replace(record, restart=doubt)  # it stays in PAIR, and so competes in the tiebreak
 
-        if has_lost_cache and not is_p_vol:
+        if doubt is Restart.LOST_POWER and not is_p_vol:
             record = replace(record, restart=Restart.LOST_POWER)  # an S-VOL only reports the loss to the peer
         return fence_record(record, peer_serial) if must_concede and is_failover_ready(record) else record
 
-    return {name: restart(record) if name in members else record for name, record in records.items()}
+    return {name: change(record) if name in members else record for name, record in records.items()}
 
 
 def has_peer_all_writes(p_vols: Collection[PairRecord], serial: str) -> bool:

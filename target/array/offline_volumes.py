@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from typing import NoReturn
 
 from storage_model.errors import UserError
-from storage_model.pair.record import MIRRORED_STATES, PairRecord
+from storage_model.pair.record import MIRRORED_STATES, PairRecord, Restart
 from storage_model.pair.restart import restart_records
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
@@ -130,7 +130,7 @@ def check_none_added(before: OfflineSet, offline: OfflineSet) -> None:
         raise min(causes, key=lambda cause: cause.kind is CauseKind.GROUP).error
 
 
-async def fence_offline_pairs(metadata: MetadataStore, offline: OfflineSet, *, has_lost_power: bool) -> None:
+async def fence_offline_pairs(metadata: MetadataStore, offline: OfflineSet, restart: Restart) -> None:
     """At startup, keep the offline replicas from serving hosts unchecked when they return. Raises MediumFailure."""
     stored = {name: metadata.load_pair(name) for name in offline.pairs}
     groups: dict[tuple[str, bool, str], dict[str, PairRecord]] = {}
@@ -142,7 +142,7 @@ async def fence_offline_pairs(metadata: MetadataStore, offline: OfflineSet, *, h
     fenced: dict[str, PairRecord] = {}
     for (_, is_active_active, peer_serial), records in groups.items():
         serials = metadata.serial, peer_serial
-        fenced |= restart_records(records, serials, 0, is_active_active=is_active_active, has_lost_power=has_lost_power)
+        fenced |= restart_records(records, serials, 0, restart, is_active_active=is_active_active)
     if fenced != stored:
         await metadata.save_pairs(fenced)
 

@@ -10,6 +10,7 @@ from functools import cached_property, partial
 
 from storage_model.event_marks import STEP
 from storage_model.pair.generation import Generation
+from storage_model.pair.record import Restart
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import Arbiter, PairRole
 from storage_model.pair.timeouts import (
@@ -251,14 +252,16 @@ class Peer:
                 group.on_link_up(self.pairs.advertised, changed)
 
     @property
-    def has_lost_power(self) -> bool:
-        """True if the machine crashed or lost power during the previous run, until :meth:`enable_failover`."""
-        return self._store.has_lost_power(read_boot_id())
+    def restart(self) -> Restart:
+        """The way in which the previous run has ended. It is valid until :meth:`enable_failover`."""
+        if self._store.has_lost_power(read_boot_id()):
+            return Restart.LOST_POWER
+        return Restart.UNCLEAN_STOP if self._store.has_stopped_uncleanly() else Restart.RESTARTED
 
     async def fence_after_restart(self) -> None:
         """Apply the array's start to the records of all groups, before their pairs start. Raises VolumeError."""
-        has_lost_power = self.has_lost_power
-        await gather_all(fence_after_restart(group.replicas, has_lost_power=has_lost_power) for group in self.groups)
+        restart = self.restart
+        await gather_all(fence_after_restart(group.replicas, restart) for group in self.groups)
 
     async def enable_failover(self) -> None:
         """Start the failover tasks of new groups, and the polls of the witness if a pair needs them.

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
 from storage_model.event_marks import STEP
+from storage_model.pair.record import Restart
 from storage_model.pair.states import PairRole
 from storage_model.volume import VolumeError
 from target.array.backends import Backend, backing_size_bytes
@@ -206,8 +207,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             self._show_to_hosts(volume)
 
         # The fences must be durable before the pairs start, because that records the start as complete.
-        has_lost_power = peer is not None and peer.has_lost_power
-        await fence_offline_pairs(self._context.storage.metadata, offline, has_lost_power=has_lost_power)
+        restart = Restart.RESTARTED if peer is None else peer.restart
+        await fence_offline_pairs(self._context.storage.metadata, offline, restart)
         if peer is not None:
             await peer.fence_after_restart()
         self.set_offline(offline, peer)

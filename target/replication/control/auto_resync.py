@@ -37,12 +37,13 @@ from storage_model.protocol.link_frames import Answer, FrameType, ReadyFlag, Wri
 from storage_model.volume import VolumeError
 from target.replication.control.pair import Pair, find_resync_objection
 from target.replication.control.requests import Requests
+from target.replication.control.unclean_stop import SourceChoice
 from target.replication.link.interface import LinkDown
 from target.replication.link.scheduler import Traffic
 from target.replication.replica import divergence, failover_state, local_disk, peer_requests
 from target.replication.replica.replica import Replica
+from target.replication.replica.replica_group import ReplicaGroup
 from target.replication.resync.resync_queue import ResyncQueue
-from target.runtime.change_signal import ChangeSignal
 
 log = logging.getLogger("pairvol.pair")
 
@@ -220,18 +221,19 @@ class AutoResync:
     def __init__(
         self,
         pairs: Mapping[str, Pair],
-        changes: ChangeSignal,
+        replicas: ReplicaGroup,
         requests: Requests,
         queue: ResyncQueue,
         sleep: Callable[[float], Awaitable[None]],
     ) -> None:
         self._pairs = pairs
-        self._changes = changes
+        self._changes = replicas.changes
         self._requests = requests
         self._queue = queue
         self._is_queued = False
         self._slot_keeper: Task[None] | None = None
         self._sleep = sleep
+        self._source_choice = SourceChoice(pairs, replicas, sleep)
         self.backoff = ResyncBackoff(sleep)
 
     def start(self) -> None:
@@ -329,6 +331,9 @@ class AutoResync:
             if not await peer_requests.flush_peer(replica):
                 return True
 
+        if not await self._source_choice.make(needs_operator=any(map(_awaits_choice, self._pairs.values()))):
+            return True
+
         suspended = {name: pair for name, pair in self._pairs.items() if _needs_resync(pair.replica)}
         if not suspended:
             return False
@@ -357,9 +362,9 @@ class AutoResync:
 
     def _can_resync_as_group(self, suspended: list[Replica]) -> bool:
         """Return True if one commit can resync the group, which keeps its S-VOLs mutually consistent until the copy."""
-        # A group request copies all pairs in one direction, so either all P-VOLs or none must have lost power. They can
-        # differ if a pair is still joining the group.
-        has_one_source = len(set(map(_has_lost_power, suspended))) == 1
+        # A group request copies all pairs in one direction, so either all P-VOLs or none must have lost their cache.
+        # They can differ if a pair is still joining the group.
+        has_one_source = len(set(map(_has_lost_cache, suspended))) == 1
 
         replicas = [pair.replica for pair in self._pairs.values()]
         participants = [each for each in replicas if each.is_member or (each.is_joining and each.is_leader)]
@@ -405,9 +410,14 @@ def _has_lost_power(p_vol: Replica) -> bool:
     return p_vol.record.restart is Restart.LOST_POWER
 
 
+def _has_lost_cache(p_vol: Replica) -> bool:
+    """Return True if a power loss or an unclean stop has fenced ``p_vol`` until the resync from its S-VOL."""
+    return failover_state.awaits_handshake(p_vol) and p_vol.record.restart is not Restart.RESTARTED
+
+
 def _resync_source(replica: Replica) -> Side:
     if failover_state.awaits_handshake(replica):
-        return Side.S_VOL if _has_lost_power(replica) else Side.P_VOL
+        return Side.S_VOL if _has_lost_cache(replica) else Side.P_VOL
     if replica.is_fenced:
         return Side.S_VOL  # its array won the tiebreak, even if it has not taken over
     return Side.P_VOL if replica.record.was_in_sync else replica.record.committed.source

@@ -53,6 +53,8 @@ class Handshake:
         """
         self._sent_grown_bytes = 0
         self._peer_epoch = PairEpoch()  # from the peer's last PAIR_STATUS
+        self.has_confirmed_epoch = False
+        """True if the peer's last PAIR_STATUS had the local committed epoch, and no other epoch was being saved."""
 
     def is_counterpart(self, advertised: AdvertisedPair | None) -> bool:
         """Return True if the peer's pair of the same name may connect to this one.
@@ -118,6 +120,7 @@ class Handshake:
         peer = before._replica.peer
         self.peer_pair = before.peer_pair
         self._peer_epoch = before._peer_epoch
+        self.has_confirmed_epoch = before.has_confirmed_epoch
         self._replica.peer.on_connected(peer.pair, PairState.PSUE if peer.is_suspended else PairState.PAIR)
         before.on_link_down()
 
@@ -386,6 +389,7 @@ class Handshake:
         self._replica.peer.note_objections(status.objections)
         self._replica.peer.on_connected(self.peer_pair, status.state)
         self._peer_epoch = status.committed
+        self.has_confirmed_epoch = status.has_nothing_prepared and status.committed == self._replica.record.committed
         self._lu_sync.on_connected()
         share_mismatches(self._replica)
 

@@ -38,8 +38,8 @@ MUTANTS = [
     Mutant(
         "primary-is-the-source-after-its-power-cut",
         "storage_model/pair/restart.py",
-        "Restart.LOST_POWER if is_lost else",
-        "Restart.LOST_POWER if False else",
+        "max(doubt, record.restart, key=_DOUBTS_BY_SEVERITY.index)",
+        "Restart.RESTARTED",
         "array-restarts/active-passive/file/at-once/power-cut/link-up",
         "NO_LOSS: berlin serves other data",
     ),

@@ -9,7 +9,7 @@ from typing import Any
 from storage_model.nexus import ITNexus
 from storage_model.pair import request as pair_request
 from storage_model.pair import tiebreak as agreed
-from storage_model.pair.record import PairEpoch, PairRecord, PairSettings
+from storage_model.pair.record import PairEpoch, PairRecord, PairSettings, Restart
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.forward_frames import ForwardedOutcome
@@ -178,8 +178,8 @@ def _marks_are_not_merged() -> Patches:
 
 
 def forget_power_loss() -> Patches:
-    async def fence(replicas: ReplicaGroup, *, has_lost_power: bool) -> None:
-        await fence_after_restart(replicas, has_lost_power=False)
+    async def fence(replicas: ReplicaGroup, restart: Restart) -> None:
+        await fence_after_restart(replicas, Restart.RESTARTED)
 
     return [(array_machine, "fence_after_restart", fence)]
 

@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from initiator_shim.named_commands import build_command
+from storage_model.pair.record import Restart
 from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_sense import SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
@@ -397,7 +398,7 @@ class ActiveActiveWorld(World):
     def _dark(self, state: State, site: int, kept: int) -> State:
         state = self._hang_up(self._spend(state, "darks"), site, kept)
         image = self.view(state, site).image
-        return self._start_again(state, site, replace(image, content=image.flushed, lost_power=True))
+        return self._start_again(state, site, replace(image, content=image.flushed, restart=Restart.LOST_POWER))
 
     def _start_again(self, state: State, site: int, image: DiskImage) -> State:
         state = self._put_in_line(self._wake(self._given_up(state, site), site), 1 - site, ())

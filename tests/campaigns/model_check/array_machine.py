@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from storage_model.nexus import ITNexus
 from storage_model.pair.dirty_bitmap import PAGE_BYTES, DirtyBitmap
-from storage_model.pair.record import PairEpoch, PairRecord, PairSettings
+from storage_model.pair.record import PairEpoch, PairRecord, PairSettings, Restart
 from storage_model.pair.replica_state import PairIdentity
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import FenceLevel, PairRole
@@ -73,7 +73,8 @@ class DiskImage:
     others: "tuple[DiskImage, ...]" = ()
     flushed: int = -1
     """The content that survives a power loss; -1 if all writes survive."""
-    lost_power: bool = False
+    restart: Restart = Restart.RESTARTED
+    """The way in which the previous run has ended."""
     saves_fail: bool = False
     """Whether every write to the state directory fails."""
     witness_mark: int = 0
@@ -312,7 +313,7 @@ class ArrayMachine:
         self.site = site
         self._grouped = grouped
         self._recovers = recovers
-        self._lost_power = image.lost_power
+        self._restart = image.restart
         self.records = dict(zip(PAIRS, image.records, strict=False))
         self.pending_save: tuple[dict[str, PairRecord], Future[None]] | None = None
         self.waiting: list[Future[None]] = []
@@ -408,8 +409,7 @@ class ArrayMachine:
 
     async def _start(self) -> None:
         for group in self.groups:
-            await fence_after_restart(group.replicas, has_lost_power=self._lost_power)
-        self._lost_power = False
+            await fence_after_restart(group.replicas, self._restart)
         for member in self.members.values():
             await member.control.start()
 

@@ -12,7 +12,7 @@ import pytest
 from initiator_shim.named_commands import build_command
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
-from storage_model.pair.record import PairEpoch, PairRecord
+from storage_model.pair.record import PairEpoch, PairRecord, Restart
 from storage_model.pair.states import PairState
 from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_sanitize import Overwrite
@@ -277,4 +277,4 @@ async def test_power_loss_is_remembered_after_a_failed_start(
     for _ in range(2):
         async with started_array(active_active):
             pass
-    assert [call.kwargs["has_lost_power"] for call in fence.await_args_list] == [True, False]
+    assert [call.args[1] for call in fence.await_args_list] == [Restart.LOST_POWER, Restart.RESTARTED]

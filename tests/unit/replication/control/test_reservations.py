@@ -440,8 +440,9 @@ async def test_split_swap_and_restart_keep_reservations(at: Setting) -> None:
     assert await third.register() is GOOD  # a suspended pair still shares its reservation state
     await at.pair.b.do(PairVerb.SWAP_RESYNC)
     await at.pair.until(PairState.PAIR)
-    for name in "ab":
-        await at.restart(name)
+    for each in (at.a, at.b):
+        await each.site.array.restart_cleanly()
+        each.log_in()
         await at.pair.connect()
     after = agreed_reservations(at.pair)
     assert after.holder == before.holder and after.generation == before.generation + 1

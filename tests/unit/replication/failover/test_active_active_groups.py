@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from storage_model.pair.record import Restart
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
 from target.replication.control.restart import fence_after_restart
@@ -172,7 +173,7 @@ async def test_swap_of_one_pair_moves_the_whole_group_in_pair(group: ActiveActiv
 async def test_one_unflushed_pair_fences_the_whole_group_after_a_power_loss(group: ActiveActiveGroup) -> None:
     for name, member in group.b.members.items():
         member.replica.set_record(replace(member.replica.record, is_clean=name != "log"))
-    await fence_after_restart(group.b.group.replicas, has_lost_power=True)
+    await fence_after_restart(group.b.group.replicas, Restart.LOST_POWER)
     assert not any(member.replica.is_failover_ready for member in group.b.members.values())
 
 

@@ -135,9 +135,11 @@ async def test_new_login_gets_busy_until_commands_of_old_login_complete(pair: Pa
 @pytest.mark.parametrize("released", [False, True])
 async def test_new_login_is_owner_after_array_restart(pair: Pair, released: bool) -> None:
     old = await owner_at(pair)
+    pair.a.array.enable_auto_resync()
     await pair.a.crash()
     await pair.a.start()
     await pair.connect()
+    await pair.until(PairState.PAIR)
     new = Login(pair.a, 2)
     assert await new.run(write_cdb(0)) is GOOD
     if released:

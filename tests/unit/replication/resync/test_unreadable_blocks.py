@@ -125,14 +125,13 @@ async def test_disk_without_a_readable_block_suspends_the_pair(pair: Pair) -> No
 
 
 @pytest.mark.parametrize("doubt", ["", "unmirrored write", "S-VOL restart", "snapshot"])
-async def test_block_is_repaired_after_a_crash_only_if_the_s_vol_is_known_to_be_current(doubt: str) -> None:
+async def test_block_is_repaired_after_a_restart_only_if_the_s_vol_is_known_to_be_current(doubt: str) -> None:
     async with Pair(quorum=False) as pair:
         await pair.a.disk.volume.write(0, NEW)
         await pair.mirror()
         await pair.a.volume.write(0, NEW[:BLOCK])  # activates the extent of the bad block
         for site in (pair.a, pair.b) if doubt == "S-VOL restart" else (pair.a,):
-            await site.crash()
-            await site.start()
+            await site.array.restart_cleanly()
         await pair.connect()
         if doubt == "unmirrored write":
             await pair.a.volume.write(BAD, b"u" * SKIP_BYTES)
