@@ -166,6 +166,7 @@ class Peer:
             write_now=self.pairs.try_apply_write,
             on_disk_stall=self.pairs.on_write_stalled,
             is_dispensable=self.pairs.is_dispensable,
+            is_disk_blocked=self.pairs.is_disk_blocked,
             is_peer_new=lambda: self.is_new,
             get_generation=lambda: self._generations.generation,
             get_pairs=lambda: tuple(map(PairControl.describe, self.controls.values())),

@@ -80,6 +80,10 @@ class PeerPairs:
         control = self.by_ldev.get(ldev)
         return control is not None and control.replica.record.effective_fence is FenceLevel.NEVER
 
+    def is_disk_blocked(self, ldev: int) -> bool:
+        control = self.by_ldev.get(ldev)
+        return control is not None and control.replica.volume.is_stalled
+
     def on_write_stalled(self, ldev: int) -> None:
         if control := self.by_ldev.get(ldev):
             control.pair.s_vol.on_write_stalled()

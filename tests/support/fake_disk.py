@@ -135,6 +135,10 @@ class FakeDisk(MemoryVolume):
 
     # The volume
 
+    @property
+    def is_stalled(self) -> bool:
+        return bool(self.held("write") or self.held("unmap"))
+
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         call = self._record(Call("read", offset_bytes, length_bytes))
         await self._pause()

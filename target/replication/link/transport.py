@@ -5,14 +5,13 @@ established connection replaces an older one, because the peer reconnects only i
 """
 
 import asyncio
-import itertools
 import logging
 import random
 import socket
 import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 
 from storage_model.errors import RemoteProtocolError
@@ -20,11 +19,9 @@ from storage_model.event_marks import STEP, EventMarks
 from storage_model.options.address import Address, format_address, is_loopback
 from storage_model.pair.generation import Generation
 from storage_model.pair.timeouts import (
-    DISPENSABLE_REQUEST_STALL_SECONDS,
     LINK_CONNECT_TIMEOUT_SECONDS,
     LINK_RECONNECT_BACKOFF_SECONDS,
     LINK_STABLE_SECONDS,
-    PEER_REQUEST_STALL_SECONDS,
     RECONNECT_GRACE_SECONDS,
 )
 from storage_model.process.input_throttle import InputThrottle
@@ -49,6 +46,7 @@ from target.replication.link.connection import (
 )
 from target.replication.link.interface import LinkDown
 from target.replication.link.lingering_close import LingeringConnections
+from target.replication.link.peer_requests import PeerRequests
 from target.replication.link.probe import LinkProbe
 from target.replication.link.scheduler import LinkScheduler
 from target.replication.link.tls import LinkTls
@@ -75,34 +73,6 @@ those requests are waiting for. These limits are half of that threshold.
 # Enum lookups are slow in Python 3.11.
 _ANSWER = FrameType.ANSWER
 _WRITES = FrameType.WRITES
-_FLUSH = FrameType.FLUSH
-_DISK_PROBE = FrameType.DISK_PROBE
-_DISK_IO_FRAMES = frozenset(
-    (
-        FrameType.WRITE,
-        FrameType.WRITES,
-        FrameType.FORWARDED,
-        FrameType.READ,
-        FrameType.FLUSH,
-        FrameType.DIGEST,
-        FrameType.HOLES,
-        FrameType.DISK_PROBE,
-    )
-)
-
-
-@dataclass(slots=True)
-class _PeerRequest:
-    """A request from the peer that this array has not answered yet.
-
-    ``request`` is the ID that the peer gave it. ``pair`` is the LDEV number if the request needs disk I/O, else None.
-    """
-
-    connection: LinkConnection
-    request: int
-    pair: int | None
-    is_flush: bool
-    received_at: float
 
 
 class _RejectionLog:
@@ -138,9 +108,9 @@ class LinkTransport:
 
     ``on_connected`` receives the peer's HELLO and ``on_disconnected`` the reason. ``write_now`` may apply a write frame
     synchronously and return True to acknowledge it; ``on_frame`` receives all other requests and notifications.
-    ``on_disk_stall`` receives the LDEV of a pair whose disk delays a peer request for too long; the timeout is shorter
-    if ``is_dispensable``, which means that the peer can continue without this replica. ``get_peer_identity`` returns
-    the identity that the peer must have, if known, and ``is_peer_new`` whether the peer has never connected.
+    ``on_disk_stall`` receives the LDEV of a pair whose disk delays a peer request for too long, which depends on
+    ``is_dispensable`` and ``is_disk_blocked`` (:class:`PeerRequests`). ``get_peer_identity`` returns the identity that
+    the peer must have, if known, and ``is_peer_new`` whether the peer has never connected.
     ``get_generation`` and ``get_pairs`` supply the contents of HELLO, and ``add_history`` the fields that describe this
     array's pair records and former peers. ``on_identity_refused`` receives the authenticated peer's HELLO if either
     array refuses the identity of the other. ``on_release_announced`` receives the peer's release when the link comes
@@ -170,6 +140,7 @@ class LinkTransport:
         write_now: Callable[[Frame], bool] = lambda frame: False,
         on_disk_stall: Callable[[int], None] = lambda pair: None,
         is_dispensable: Callable[[int], bool] = lambda pair: False,
+        is_disk_blocked: Callable[[int], bool] = lambda pair: False,
         get_generation: Callable[[], Generation] = Generation,
         get_pairs: Callable[[], tuple[AdvertisedPair, ...]] = tuple,
         add_history: Callable[[Hello], Hello] = lambda hello: hello,
@@ -195,7 +166,6 @@ class LinkTransport:
         self.on_frame = on_frame
         self.write_now = write_now
         self.on_disk_stall = on_disk_stall
-        self.is_dispensable = is_dispensable
         self.get_peer_identity = get_peer_identity
         self.add_history = add_history
         self.on_identity_refused = on_identity_refused
@@ -220,8 +190,7 @@ class LinkTransport:
         self._enabled = asyncio.Event()  # set while the link is enabled
         self._enabled.set()
 
-        self._peer_requests: dict[int, _PeerRequest] = {}  # by local request ID
-        self._local_ids = itertools.count(1)
+        self._peer_requests = PeerRequests[LinkConnection](time.monotonic, is_dispensable, is_disk_blocked)
         self._limits = _make_inflight_limits()
         self._tasks = RunningTasks()
         self.connections: dict[LinkConnection, str] = {}  # connection -> remote address, oldest first
@@ -431,7 +400,7 @@ class LinkTransport:
         connection = self._connection
         is_answer = frame.type is _ANSWER
         if is_answer:
-            pending = self._peer_requests.pop(frame.request, None)
+            pending = self._peer_requests.complete(frame.request)
             if pending is None or pending.connection is not connection:
                 return  # on another connection, the same ID could belong to a different request
             frame.request = pending.request
@@ -439,40 +408,34 @@ class LinkTransport:
         if connection is not None:
             if connection.is_congested:
                 connection.add_to_backlog(frame)
-            connection.send(frame, at_once=is_answer and not self._peer_requests)  # no other answer can join it
+            is_last = is_answer and not self._peer_requests.pending  # no other answer can join it
+            connection.send(frame, at_once=is_last)
 
     def track_request(self, connection: LinkConnection, frame: Frame) -> int:
         """Record a request from the peer as unanswered, and return a local ID to use in its answer.
 
         :meth:`send` uses that ID to find the request's connection and the ID that the peer gave it.
         """
-        local_id = next(self._local_ids)
-        pair = frame.pair if frame.type in _DISK_IO_FRAMES else None
-        is_flush = frame.type is _FLUSH or (frame.type is _DISK_PROBE and frame.flags != 0)
-        self._peer_requests[local_id] = _PeerRequest(connection, frame.request, pair, is_flush, time.monotonic())
-        return local_id
+        return self._peer_requests.add(connection, frame)
 
     def untrack_request(self, number: int) -> None:
         """Forget the peer request with local ID ``number``, because it is answered without :meth:`send`."""
-        self._peer_requests.pop(number, None)
+        self._peer_requests.complete(number)
 
     def on_answer_ready(self, request: int) -> None:
         """Stop the disk timeout of the peer's ``request``, because its answer now waits only for the link."""
-        if pending := self._peer_requests.get(request):
-            pending.pair = None
+        self._peer_requests.stop_timeout(request)
 
     def time_out_stalled(self, connection: LinkConnection, now: float) -> None:
         """Answer DISK_STALLED to peer requests whose disk I/O has timed out. Their eventual answers are dropped."""
-        for local_id, pending in list(self._peer_requests.items()):
-            age = now - pending.received_at
-            if age < DISPENSABLE_REQUEST_STALL_SECONDS:
-                break  # the requests are in order of arrival
-            if pending.connection is not connection or pending.pair is None:
-                continue
-            if age >= PEER_REQUEST_STALL_SECONDS or (self.is_dispensable(pending.pair) and not pending.is_flush):
-                del self._peer_requests[local_id]
-                self.on_disk_stall(pending.pair)
-                connection.send(Frame(FrameType.ANSWER, request=pending.request, flags=Answer.DISK_STALLED))
+        for stalled in self._peer_requests.remove_stalled(connection, now):
+            self.on_disk_stall(stalled.pair)
+            connection.send(Frame(FrameType.ANSWER, request=stalled.request, flags=Answer.DISK_STALLED))
+
+        # A PING with a new progress value restarts the peer's link timeout, of this request and of all later ones.
+        if prolonged := self._peer_requests.find_prolonged(connection, now):
+            age_milliseconds = int(1000 * (now - prolonged.received_at))
+            connection.send(Frame(FrameType.PING, request=prolonged.request, length_bytes=age_milliseconds))
 
     async def _dial(self) -> None:
         """Connect to the peer, and reconnect with backoff whenever the connection ends, until cancelled."""
@@ -631,12 +594,7 @@ class LinkTransport:
 
     def on_closed(self, connection: LinkConnection, reason: str) -> None:
         """Discard a closed connection's peer requests and, if it was the active one, report link loss."""
-        unanswered = [pending.pair for pending in self._peer_requests.values() if pending.connection is connection]
-        self._peer_requests = {
-            local_id: pending
-            for local_id, pending in self._peer_requests.items()
-            if pending.connection is not connection
-        }
+        unanswered = self._peer_requests.discard(connection)
 
         if self._connection is None and not connection.is_established:
             self._report_release(connection)
@@ -655,8 +613,7 @@ class LinkTransport:
             self.scheduler.set_window(None)  # last, so that the pairs learn of the loss before waiting writes resume
 
         for pair in unanswered:
-            if pair is not None:
-                self.on_disk_stall(pair)  # the disk I/O may still be pending when the link comes back
+            self.on_disk_stall(pair)  # the disk I/O may still be pending when the link comes back
 
     def on_handshake_failed(self, reason: str) -> None:
         """Log a failed handshake. Repeats of the same reason, and failures over the rate limit, are logged at DEBUG."""

@@ -10,7 +10,6 @@ from dataclasses import replace
 import pytest
 
 from storage_model.pair.timeouts import (
-    DISPENSABLE_REQUEST_STALL_SECONDS,
     FAILOVER_PEER_TIMEOUT_SECONDS,
     PEER_REQUEST_STALL_SECONDS,
     PEER_TIMEOUT_SECONDS,
@@ -362,30 +361,19 @@ async def test_answer_from_an_old_connection_is_not_sent_on_the_new_one() -> Non
         assert bytes((await new).payload) == b"re: new"
 
 
-@pytest.mark.parametrize(
-    ("kind", "active_active", "seconds"),
-    [
-        (FrameType.WRITE, False, PEER_REQUEST_STALL_SECONDS),
-        (FrameType.WRITE, True, DISPENSABLE_REQUEST_STALL_SECONDS),
-        (FrameType.FLUSH, True, PEER_REQUEST_STALL_SECONDS),
-    ],
-)
-async def test_stalled_request_is_answered_with_disk_stalled(
-    kind: FrameType, active_active: bool, seconds: float
-) -> None:
+async def test_stalled_request_is_answered_with_disk_stalled() -> None:
     late: list[int] = []
     async with two_ends() as (a, b, _):
-        b.transport.is_dispensable = lambda pair: active_active
         b.transport.on_disk_stall = late.append
         b.let.clear()
         before = time.monotonic()
-        answer = a.transport.request(Frame(kind, pair=7))
+        answer = a.transport.request(Frame(FrameType.WRITE, pair=7))
         await b.handling.get()
         connection = b.transport._connection
         assert connection is not None
-        b.transport.time_out_stalled(connection, before + seconds - 0.1)
+        b.transport.time_out_stalled(connection, before + PEER_REQUEST_STALL_SECONDS - 0.1)
         assert not late
-        b.transport.time_out_stalled(connection, time.monotonic() + seconds)
+        b.transport.time_out_stalled(connection, time.monotonic() + PEER_REQUEST_STALL_SECONDS)
         assert (await answer).flags == Answer.DISK_STALLED and late == [7]
 
 
