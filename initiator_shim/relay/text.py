@@ -148,8 +148,6 @@ class LoginTracker:
             if key == b"TargetAddress":
                 target.append(value)
                 continue
-            if key == USER_LOGIN_KEY.encode():  # NotUnderstood from an array of 0.6.0, for a key that the host lacks
-                continue
 
             forwarded += self._rewrite_addresses(target)
             target = []

@@ -1,7 +1,8 @@
-"""The fencing by persistent reservations during a rolling upgrade from 0.6.0, whose arrays do not fence. [IO]
+"""The fencing by persistent reservations, for a group whose arrays do not report that they fence. [IO]
 
-The agent of 0.6.0 leaves a reservation of type Write Exclusive, All Registrants on each data volume, under which only
-the owner is registered. Until both arrays fence, a new owner takes that reservation over. Then it clears it.
+They do not if the group has several quorum disks, or until the epoch that release 0.6.0 has stored is replaced. Each
+data volume then has a reservation of type Write Exclusive, All Registrants, under which only the owner is registered.
+The agent of 0.6.0 leaves the same reservation. A new owner takes it over, or clears it if the arrays fence.
 """
 
 import contextlib
@@ -49,7 +50,7 @@ def clear(quorum: DiskPath, volume: DataVolume) -> None:
     """Remove the reservation of :func:`fence` or of 0.6.0, if the volume has it. Raises DiskError."""
     length, kind = _RESERVATION.unpack(volume.shim_path.execute(_READ_RESERVATION, data_in_length=_RESERVATION.size))
     if length and kind == _WRITE_EXCLUSIVE_ALL_REGISTRANTS:
-        ownership.renew(quorum)  # an array of 0.6.0 may have handed the disk over without its winner
+        ownership.renew(quorum)  # an epoch without a winner does not show that another node has won since
         _reserve_out(volume.shim_path, _CLEAR, _register(volume.shim_path), 0)
         journal.info(f"{volume.name}: cleared the reservation keys, because both arrays now fence")
 

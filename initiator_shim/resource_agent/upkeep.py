@@ -152,7 +152,7 @@ class Upkeep:
     def _check_keys(self) -> None:
         """Clear the keys once both arrays fence. Raises NotOwner if another node has removed this one's before."""
         if not ownership.do_arrays_fence(self._quorum):
-            self.can_write(through_shim=True)  # a renewal at an array of 0.6.0 can win the disk back without the keys
+            self.can_write(through_shim=True)  # without a winner, a renewal can win the disk back without the keys
             return
         for volume in self.list_attached():
             if volume.map in self._cleared_maps:

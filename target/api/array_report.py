@@ -82,12 +82,12 @@ class UnitReport(Message, frozen=True):
     """This array's role for a shared Ceph volume, such as "active", or "" for any other volume."""
     hosts: tuple[HostReport, ...] = ()
     disk: IoReport | None = None
-    """The latencies of the backing store, without bytes. None in the report of release 0.6.0."""
+    """The latencies of the backing store, without bytes."""
     keys: tuple[KeyReport, ...] = ()
     service: Service = Service.UNKNOWN
     """The treatment of hosts' I/O at this array."""
     holder: str = ""
-    """The initiator name that holds a reservation, "all registrants", or "" for none. Release 0.6.0 omits it."""
+    """The initiator name that holds a reservation, "all registrants", or "" for none."""
 
 
 class SessionReport(Message, frozen=True):

@@ -73,7 +73,7 @@ class ScheduleStatus(Message, frozen=True):
     has_volumes: bool = True
     """False if this site has no volume or group ``name``, not even an offline one."""
     evicted: str = ""
-    """The scheduled snapshot that was recently deleted for space. Only a peer that runs 0.6.0 does that."""
+    """Always empty, because no snapshot is deleted for space. It is part of API 1."""
     count: int = 0
     """The number of valid snapshots of the schedule at this site."""
     damaged_point: str = ""

@@ -1,4 +1,4 @@
-"""The resource agent fences with reservation keys while an array runs the previous release, and then clears them."""
+"""The resource agent fences with reservation keys if the arrays do not fence, and clears them after an upgrade."""
 
 import itertools
 from collections.abc import AsyncIterator
@@ -14,7 +14,6 @@ from initiator_shim.resource_agent.linux import LinuxDisk
 from initiator_shim.resource_agent.ocf import ExitStatus
 from initiator_shim.resource_agent.ownership import DataVolume, DiskPath, DiskReserved
 from storage_model.standards.scsi_cdb import PrInAction
-from target.testing.harness.processes import ROOT
 from tests.support.cdbs import pr_in_cdb
 from tests.support.fake_kernel import DATA, QUORUM, FakeKernel, running_kernel
 from tests.support.quorum_sites import QuorumSites
@@ -30,20 +29,17 @@ class Cluster(NamedTuple):
     node1: FakeKernel
     node2: FakeKernel
 
-    async def upgrade(self, name: str) -> None:
-        site = self.lab.sites[name]
-        await site.stop()
-        site.root = ROOT
-        await site.start()
-        await self.lab.run("pair wait quorum in-sync", name)
+    async def upgrade(self) -> None:
+        await self.lab.sites.upgrade_together()
+        await self.lab.run("pair wait quorum in-sync")
         for node in (self.node1, self.node2):
             await node.reconnect()
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, previous_code: Path) -> AsyncIterator[Cluster]:
+async def cluster(tmp_path: Path, code_of_0_6: Path) -> AsyncIterator[Cluster]:
     sites = MixedSites(tmp_path, uses_cli=True)
-    sites.berlin.root = sites.paris.root = previous_code
+    sites.berlin.root = sites.paris.root = code_of_0_6
     async with sites, AsyncExitStack() as cleanup:
         lab = QuorumSites(sites, cleanup)
         await lab.run("volume add quorum 16M --quorum")
@@ -70,18 +66,18 @@ def get_path(node: FakeKernel, disk: LinuxDisk) -> DiskPath:
     return SimpleNamespace(execute=lambda *arguments, **named: node.execute(disk, *arguments, **named))
 
 
-async def test_loser_is_fenced_at_each_step_of_the_upgrade_and_the_keys_go_at_its_end(cluster: Cluster) -> None:
+async def test_loser_is_fenced_by_keys_until_the_upgrade_clears_them(cluster: Cluster) -> None:
     _, node1, node2 = cluster
     assert await node1.run("start") == OK
-    check_writer(node1, node2)
-
-    await cluster.upgrade("paris")
     check_writer(node1, node2)
     assert [await node1.run("stop"), await node2.run("start")] == [OK, OK]
     check_writer(node2, node1)
     assert count_keys(node2) == 2
 
-    await cluster.upgrade("berlin")
+    assert await node2.run("stop") == OK
+    await cluster.upgrade()
+    assert count_keys(node2) == 2
+    assert await node2.run("start") == OK
     await node2.until_logged("data: cleared the reservation keys")
     assert count_keys(node2) == 0
     assert [await node2.run(action) for action in ("monitor", "stop")] == [OK, OK]

@@ -61,7 +61,6 @@ def check_schedules(sites: Sequence[SiteFacts], diverged: Collection[str], now: 
         if _is_overdue(status, now) and not (may_run_unseen and status.kind is ScheduleKind.SNAPSHOT):
             yield _report_overdue(site, status, now)
 
-        yield from (_report_eviction(*each) for each in reports if each.status.evicted)
         if newer := next((each for each in reports if each.status.newer), None):
             yield _report_newer(*newer, is_diverged=status.name in diverged)
 
@@ -234,14 +233,6 @@ def _report_promotion(site: str, status: ScheduleStatus) -> Finding:
     detail = "the writes at the two places cannot be merged, so choose one"
     detail += " (see restoring.md#the-old-sites-return-after-a-promotion)"
     return Finding(Kind.BACKUP_PROMOTED, name, text, detail, site=site, fixes=(fix,))
-
-
-def _report_eviction(site: str, status: ScheduleStatus) -> Finding:
-    text = f"{site} has deleted scheduled snapshots early, because space ran out"
-    detail = f"the last was {status.evicted}; add space to keep {status.keep}"
-    request = advise("snapshot schedule", status.name, keep=str(max(1, status.count - 1)))
-    fix = Fix.of("To keep only as many as fit", request)
-    return Finding(Kind.SNAPSHOT_EVICTED, status.name, text, detail, site=site, fixes=(fix,))
 
 
 def _report_overdue(site: str, status: ScheduleStatus, now: float) -> Finding:

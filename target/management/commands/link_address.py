@@ -296,7 +296,7 @@ async def set_listen(context: Context, request: _AddressRequest) -> str:
 
     # The join listener follows in the background, and health would report its old address until then.
     await wait_until(lambda: not context.array.sockets.list_unavailable(Purpose.LINK), CONNECT_WAIT_SECONDS)
-    return str(old.link_address)  # unused, but link protocol 10 requires this result
+    return str(old.link_address)  # unused, but the previous release's caller requires a string
 
 
 @step("link.set_peer")
@@ -310,4 +310,4 @@ async def set_peer(context: Context, request: _AddressRequest) -> str:
     await context.change_record(
         lambda record: record.with_peer(lambda other: replace(other, address=address, second_address=second))
     )
-    return str(previous)  # unused, but link protocol 10 requires this result
+    return str(previous)  # unused, but the previous release's caller requires a string

@@ -59,7 +59,7 @@ class SizeFacts(Message, frozen=True):
     is_progressing: bool
     """True if the pair can grow, or will be able to when its running resync has ended."""
     can_have_earlier_data: bool = False
-    """True if the added space needs a check. A site of 0.6.0 cannot make one."""
+    """True if the added space needs a check."""
 
 
 class _SizeRequest(Request, frozen=True):

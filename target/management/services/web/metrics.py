@@ -282,7 +282,7 @@ class _Collector:
         )
 
         at_peer = {}
-        with suppress(LookupError, TypeError, ValueError):  # the report is missing, from release 0.6.0, or malformed
+        with suppress(LookupError, TypeError, ValueError):  # the report is missing or malformed
             used = (unit for unit in self._status["other"]["array"]["units"] if unit["pair"] and unit["disk"])
             at_peer = {unit["pair"]: IoReport.from_json(unit["disk"]).as_json() for unit in used}
         name = "pairvol_peer_disk_duration_seconds"

@@ -9,7 +9,6 @@ from target.health.cli.io_view import format_io
 from target.runtime.output.blocks import format_plain
 
 IDLE = UnitReport(0, "db", 1 << 20, 512, "db.img", "db", "", 0, 0, 0, 0)
-"""A unit as release 0.6.0 reports it."""
 NODE = IoReport(writes=Operations(10, 40960, 0.01), flushes=Operations(10, 0, 0.2, 2, 0.122))
 BUSY = replace(IDLE, hosts=(HostReport("node1", NODE),), disk=IoReport(flushes=Operations(10, 0, 0.02, 2, 0.003)))
 
