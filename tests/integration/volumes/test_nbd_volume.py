@@ -22,6 +22,7 @@ from target.volumes.nbd_volume import MAX_UNFLUSHED_BYTES, NbdVolume, check_serv
 from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS
 from tests.support.array_process import running_array
 from tests.support.disk_user import GOOD, DiskUser
+from tests.support.durable_changes import CHANGES
 from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.management import local_cli, manage
 from tests.support.snapshot_array import running
@@ -139,6 +140,49 @@ async def test_no_acknowledged_write_is_lost_however_often_the_server_dies(serve
     await writers
     await volume.close()
     assert server.file.read_bytes().startswith(expected)
+
+
+@pytest.mark.parametrize("options", [(), ("--trace", "cdb")], ids=["fast path", "general path"])
+async def test_each_change_is_on_the_disk_of_the_server_before_good(server, tmp_path, options):
+    await server.start_with_writeback_cache()
+    async with running_array(tmp_path, "--portal", "127.0.0.1:0", "--volume", f"nbd={server.uri}", *options) as array:
+        host = DiskUser(await array.connect())
+        for command, expected in CHANGES:
+            assert await host.execute(command.cdb, command.data_out) == GOOD
+            with server.file.open("rb") as file:
+                assert file.read(len(expected)) == expected
+        await host.session.logout()
+
+
+async def test_failed_flush_fails_its_write_and_no_later_one(server: Server) -> None:
+    fault = server.file.with_name("fault")
+    errors = "error-pwrite=EIO", "error-pwrite-rate=1", f"error-pwrite-file={fault}"
+    await server.start("nbdkit", "--filter=cache", "--filter=error", "file", server.file, "cache=writeback", *errors)
+    volume = await server.volume()
+    fault.touch()
+    with pytest.raises(MediumFailure):
+        await volume.write(0, X, fua=True)
+    fault.unlink()
+    assert not volume.skip_flush()
+
+    await volume.write(len(X), Y, fua=True)
+    assert not volume.has_lost_writes and volume.skip_flush()
+    assert await volume.read(0, 8192) == server.file.read_bytes()[:8192] == X + Y
+    await volume.close()
+
+
+async def test_unacknowledged_changes_survive_a_restart_of_the_server_before_their_flush(server: Server) -> None:
+    await server.start_with_writeback_cache()
+    volume = await server.volume()
+    await volume.write(0, X + X, fua=True)
+    with volume.unacknowledged([(0, 8192)]):
+        await volume.unmap(0, 4096)
+        await volume.write(4096, Y)
+        await server.start_with_writeback_cache()
+        await volume.flush()
+
+    assert server.file.read_bytes().startswith(bytes(4096) + Y)
+    await volume.close()
 
 
 async def test_unflushed_data_is_limited(server: Server) -> None:

@@ -1,5 +1,6 @@
 """After a failed or refused call on a real device, reads return what the disk has, with or without the page cache."""
 
+import asyncio
 import ctypes
 import errno
 import mmap
@@ -16,6 +17,7 @@ from storage_model.volume import VolumeError
 from target.backup.vault.directory import VaultDirectory
 from target.volumes import file_zeroing
 from target.volumes.file_volume import FileVolume
+from tests.support import handoff_loop
 from tests.support.loop_device import MakeDevice, failing_writes, loop_devices, memory_devices  # noqa: F401 - a fixture
 
 MIB = 1 << 20
@@ -96,14 +98,66 @@ async def test_failed_flush_leaves_no_lost_data_in_the_cache(store: Store) -> No
     await accept_and_close(volume)
 
 
-@pytest.mark.parametrize("pages", [1, 128], ids=["shared flush", "RWF_DSYNC"])
-async def test_failed_fua_write_leaves_no_lost_data_in_the_cache(store: Store, pages: int) -> None:
-    volume = await open_with_old_data(store)
-    with store.failing(), pytest.raises(VolumeError):
-        await volume.write(0, NEW * pages, fua=True)
+async def write_and_flush(volume: FileVolume) -> None:
+    with volume.unacknowledged([(0, 4096)]):
+        await volume.write(0, NEW)
+        await volume.flush()
 
-    assert await volume.read(0, 4096) == store.read_disk(0, 4096) == OLD
-    await accept_and_close(volume)
+
+async def write_beside_another_flush(volume: FileVolume) -> None:
+    with volume.unacknowledged([(0, 4096)]):
+        await volume.write(0, NEW)
+        with pytest.raises(VolumeError):
+            await volume.write(MIB, NEW, fua=True)
+
+
+async def write_many(volume: FileVolume) -> None:
+    """Keep two groups in flight, and more writes queued behind them."""
+    writes = []
+    for page in range(32):
+        writes.append(asyncio.create_task(volume.write(page * 4096, NEW, fua=True)))
+        await asyncio.sleep(0)
+    errors = await asyncio.gather(*writes, return_exceptions=True)
+    assert all(errors)
+    raise errors[0]
+
+
+DURABLE_WRITES = {
+    "group commit": lambda volume: volume.write(0, NEW, fua=True),
+    "several groups": write_many,
+    "RWF_DSYNC": lambda volume: volume.write(0, NEW * 128, fua=True),
+    "write and flush": write_and_flush,
+    "error consumed": write_beside_another_flush,
+}
+
+
+@pytest.mark.parametrize("name", DURABLE_WRITES)
+def test_failed_durable_write_leaves_no_stale_page_and_fails_no_later_write(store: Store, name: str) -> None:
+    async def main(_: object) -> None:
+        volume = await open_with_old_data(store)
+        with store.failing(), pytest.raises(VolumeError):
+            await DURABLE_WRITES[name](volume)
+
+        with store.path.open("rb") as successor:  # that of an array that is killed now
+            assert successor.read(64 * 4096) == store.read_disk(0, 64 * 4096) == OLD * 64
+        assert await volume.read(0, 4096) == OLD
+
+        await volume.write(8192, NEW, fua=True)
+        assert store.read_disk(8192, 4096) == NEW
+        await volume.close()
+
+    handoff_loop.run(main)
+
+
+async def test_failed_atomic_write_fails_no_later_write(file: Store, tmp_path: Path) -> None:
+    volume = await open_with_old_data(file)
+    volume.file.real_path = tmp_path / "v.img"  # puts the atomic write log on a disk that works
+    with file.failing(), pytest.raises(VolumeError):
+        await volume.write_atomic(0, NEW)
+
+    await volume.write_atomic(8192, NEW)
+    assert await volume.read(0, 12288) == file.read_disk(0, 12288) == 2 * OLD + NEW
+    await volume.close()
 
 
 async def test_failed_atomic_write_leaves_no_lost_data_in_the_cache(file: Store, tmp_path: Path) -> None:

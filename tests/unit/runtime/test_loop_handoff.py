@@ -9,12 +9,13 @@ import random
 import socket
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from time import sleep
 from typing import Any
 
 import pytest
 
+from target.runtime import loop_handoff
 from target.runtime.loop_handoff import HANDOFF_AFTER_SECONDS, HandoffLoop
 from target.testing.harness.waiting import wait_until
 from tests.support.handoff_loop import Disk, call_blocking, run
@@ -271,3 +272,39 @@ def test_each_callback_runs_once_and_exclusively_under_random_stalls() -> None:
 
     run(main)
     assert sorted(ran) == list(range(600))
+
+
+@pytest.mark.parametrize(("is_awaiting", "allowed"), [(False, 0), (True, 1)])
+def test_loop_that_awaits_an_answer_is_idle_with_one_ready_callback(is_awaiting: bool, allowed: int) -> None:
+    async def main(loop: HandoffLoop) -> None:
+        loop.handoff.awaited_descriptor = 99 if is_awaiting else -1
+        for _ in range(allowed):
+            loop.call_soon(int)
+        assert loop.handoff.has_idle_time()
+        loop.call_soon(int)
+        assert not loop.handoff.has_idle_time()
+
+    run(main)
+
+
+@pytest.mark.parametrize(
+    ("readable", "is_idle"), [((), True), (("awaited",), True), (("other",), False), (("awaited", "other"), False)]
+)
+def test_delay_of_the_awaited_answer_alone_costs_no_idle_time(
+    readable: tuple[str, ...], is_idle: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(loop_handoff, "MAX_DELAYED_SHARE", 1e-12)
+    monkeypatch.setattr(loop_handoff, "HANDOFF_AFTER_SECONDS", 60)
+
+    async def main(loop: HandoffLoop) -> bool:
+        with ExitStack() as stack:
+            pairs = {name: [*map(stack.enter_context, socket.socketpair())] for name in ("awaited", "other")}
+            for _, receiver in pairs.values():
+                loop.add_reader(receiver, receiver.recv, 1)
+                stack.callback(loop.remove_reader, receiver)
+
+            loop.handoff.awaited_descriptor = pairs["awaited"][1].fileno()
+            loop.handoff.run_in_idle_time(lambda: [pairs[name][0].send(b"x") for name in readable])
+            return loop.handoff.has_idle_time()
+
+    assert run(main) is is_idle

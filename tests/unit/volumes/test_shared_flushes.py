@@ -153,6 +153,30 @@ async def test_failed_fdatasync_fails_its_whole_group_and_the_overlapping_one(vo
     assert volume.unflushed.lost_ranges == [(0, 4096)]  # only the cached write
 
 
+async def test_failed_fdatasync_fails_the_groups_in_flight_but_not_the_queued_one(volume, disk):
+    failed = submit(volume, 0)
+    failing = await disk.next_sync()
+    overlapping = submit(volume, 4096)
+    await disk.next_sync()
+    queued = submit(volume, 8192)
+
+    failing.finish(errno.EIO)
+    assert isinstance(await failed, MediumFailure)
+    disk.open()
+    assert isinstance(await overlapping, MediumFailure)
+    assert await queued is None
+    assert not volume.has_lost_writes
+
+
+async def test_fua_write_does_not_wait_for_the_pieces_of_a_long_write(volume, disk):
+    with volume.unacknowledged([(4096, 2 * BACKLOG_BYTES)]):
+        await volume.write(4096, bytes(2 * BACKLOG_BYTES))
+        await asyncio.wait_for(volume.write(0, PAGE, fua=True), 10)
+        assert (disk.syncs, disk.durable_writes) == ([], [0])
+        disk.open()
+        await volume.flush()
+
+
 @pytest.mark.parametrize("fua", [False, True])
 async def test_write_that_outlasts_a_failed_flush_fails_or_counts_as_lost(volume, disk, monkeypatch, fua):
     pwrite = os.pwrite
