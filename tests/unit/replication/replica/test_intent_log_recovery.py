@@ -2,18 +2,19 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairEpoch
 from storage_model.pair.states import PairState, PairVerb, Side
+from target.replication.failover.tiebreak import Tiebreak
 from target.replication.replica import dirty_regions
 from target.replication.resync.resync import Resync
 from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import BLOCK, REGIONS, Site
-from tests.support.two_sites.pairs import Pair
+from tests.support.two_sites.pairs import ActiveActive, Pair
 
 PER_REGION = REGION_BYTES // BLOCK
 
@@ -66,6 +67,27 @@ async def test_peers_power_loss_adds_the_unflushed_regions_to_one_resync(pair: P
     await suspend_and_write(pair)
     await pair.connect()
     assert await resync(pair, pair.a) == ([5], False)
+
+
+async def test_checkpoint_during_a_tiebreak_keeps_the_regions_that_the_restarted_peer_has_lost() -> None:
+    """The P-VOL is still in PAIR when the peer reconnects, which has lost its cache without a reboot."""
+    async with ActiveActive() as pair:
+        await pair.mirror()
+        assert await pair.a.write(PER_REGION, "mirrored")
+        primary = pair.a.replica
+
+        with patch.object(Tiebreak, "_resolve_with_peer", AsyncMock(return_value=False)):
+            await pair.b.crash()
+            pair.b.disk.volume.power_cut()
+            await pair.b.start()
+            await pair.connect()
+            assert primary.state is PairState.PAIR and primary.group.is_partitioned
+            assert await pair.a.control.pair.p_vol.checkpoint()
+            assert list(primary.dirty.bitmap) == [1]
+
+        await wait_until(lambda: not primary.group.is_partitioned, what="the end of the tiebreak")
+        await pair.until(PairState.PAIR)
+        assert pair.b.stored(PER_REGION) == "mirrored"
 
 
 async def test_writes_that_the_peer_loses_just_before_its_vote_are_resynced(pair: Pair) -> None:
