@@ -233,7 +233,7 @@ class AutoResync:
         self._is_queued = False
         self._slot_keeper: Task[None] | None = None
         self._sleep = sleep
-        self._source_choice = SourceChoice(pairs, replicas, sleep)
+        self._source_choice = SourceChoice(pairs, replicas, sleep, lambda: self.start())
         self.backoff = ResyncBackoff(sleep)
 
     def start(self) -> None:
@@ -332,7 +332,7 @@ class AutoResync:
                 return True
 
         if not await self._source_choice.make(needs_operator=any(map(_awaits_choice, self._pairs.values()))):
-            return True
+            return False
 
         suspended = {name: pair for name, pair in self._pairs.items() if _needs_resync(pair.replica)}
         if not suspended:

@@ -13,7 +13,7 @@ The choice is not stored, and is made again before each attempt, because the pee
 
 import logging
 from asyncio import Lock, gather
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from storage_model.event_marks import STEP
 from storage_model.pair.record import Restart
@@ -36,42 +36,52 @@ MAX_FLUSH_ATTEMPTS = 4
 
 
 class SourceChoice:
-    """The choice for one group. ``pairs`` is the live mapping of its pairs, by name."""
+    """The choice for one group. ``pairs`` is the live mapping of its pairs, by name.
 
-    def __init__(self, pairs: Mapping[str, Pair], replicas: ReplicaGroup, sleep: Sleep) -> None:
+    ``on_lifted`` is called once the P-VOLs serve hosts again, so that their resync gets the usual backoff and probes.
+    """
+
+    def __init__(
+        self, pairs: Mapping[str, Pair], replicas: ReplicaGroup, sleep: Sleep, on_lifted: Callable[[], None]
+    ) -> None:
         self._pairs = pairs
         self._replicas = replicas
         self._sleep = sleep
+        self._on_lifted = on_lifted
         self._lock = Lock()  # the peer would report a second flush as a stalled disk
 
     async def make(self, *, needs_operator: bool) -> bool:
-        """Lift the fence of the doubted P-VOLs, unless they must be resynced from the peer.
+        """Choose the source of the doubted P-VOLs, if any. Return True if the caller's resync may start.
 
-        Return False if no resync may start yet, because the choice is still open for a connected pair.
         ``needs_operator`` is True if no automatic resync of the group can start.
         """
         if not self._list_doubted():
             return True
 
         async with self._lock:
-            doubted = self._list_doubted()
+            if not (doubted := self._list_doubted()):
+                return False  # an earlier attempt has chosen
+
             p_vols = [pair.replica for pair in doubted]
+            names = [each.identity.name for each in p_vols]
             for each in p_vols:
                 each.peer.start_grace_period()  # a tiebreak may only just have suspended the pair
+            is_peer_source = not needs_operator and self._can_resync(p_vols) and await self._is_peer_intact(p_vols)
 
-            if p_vols and not needs_operator and self._can_resync(p_vols) and await self._is_peer_intact(p_vols):
+            # After a change of the connection, or while the peer is saving an epoch, the next handshake decides.
+            if self._list_doubted() != doubted:
+                return False
+            if is_peer_source:
                 log.info(
                     "pair %s: unclean stop: unflushed writes may be missing; resyncing from %s, which has kept running",
-                    ", ".join(each.identity.name for each in p_vols),
+                    ", ".join(names),
                     self._replicas.sites.peer,
                     extra=STEP,
                 )
-                return self._list_doubted() == doubted
-
-            # After a link loss, or while the peer is saving an epoch, the next handshake decides.
-            if self._list_doubted() == doubted and all(pair.handshake.has_confirmed_epoch for pair in doubted):
-                await save_restart(self._replicas, [each.identity.name for each in p_vols], Restart.NONE)
-            return not self._list_doubted()
+            elif all(pair.handshake.has_confirmed_epoch for pair in doubted):
+                await save_restart(self._replicas, names, Restart.NONE)
+                self._on_lifted()
+            return is_peer_source
 
     def _list_doubted(self) -> list[Pair]:
         return [pair for pair in self._pairs.values() if _awaits_choice(pair.replica)]
