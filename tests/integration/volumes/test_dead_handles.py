@@ -35,6 +35,7 @@ FLUSH = bytes([0x35, *bytes(9)])
 RESERVE = bytes([0x16, *bytes(5)])
 WRITE_ATOMIC = struct.pack(">BxQxxHxx", 0x9C, 0, 8)
 RESERVATION_CONFLICT = 0x18
+CACHED = {"write_cache": "on"}
 IS_GONE = has_text("the file system or device of the store at berlin is gone")
 
 
@@ -118,8 +119,8 @@ async def fill(site: ManagedSite) -> IscsiSession:
     return session
 
 
-async def add_local(site: ManagedSite, directory: Path) -> IscsiSession:
-    await site.manage("volume add", name="db", size="4MiB", mode="local", file=str(directory / "db.img"))
+async def add_local(site: ManagedSite, directory: Path, **options: object) -> IscsiSession:
+    await site.manage("volume add", name="db", size="4MiB", mode="local", file=str(directory / "db.img"), **options)
     return await fill(site)
 
 
@@ -185,7 +186,7 @@ async def test_write_that_finds_the_handle_dead_costs_no_snapshot(site: ManagedS
 async def test_unflushed_writes_of_a_local_volume_need_acceptance(
     site: ManagedSite, server: FileServer, should_restart: bool
 ) -> None:
-    session = await add_local(site, server.path)
+    session = await add_local(site, server.path, tuning=CACHED)
     assert await send(session, write_cdb(0, 8), NEW) == 0
     await session.logout()
 
@@ -241,7 +242,7 @@ async def test_replica_resyncs_its_unflushed_writes(
     """The site that creates the volume has the P-VOL. The mount is always at berlin."""
     berlin = sites.berlin
     assert (await berlin.cli("site", "set", "--store", str(server.path)))[0] == 0
-    await sites[creator].manage("volume add", name="db", size="4MiB", mode=mode)
+    await sites[creator].manage("volume add", name="db", size="4MiB", mode=mode, tuning=CACHED)
     await wait_for_health(berlin, is_healthy)
     session = await fill(sites.paris)
     assert await send(session, write_cdb(8, 8), NEW) == 0
@@ -261,7 +262,8 @@ async def test_replica_resyncs_its_unflushed_writes(
 
 async def test_primary_without_failover_recovers_by_the_advice(sites: ManagedSites, server: FileServer) -> None:
     berlin = sites.berlin
-    await berlin.manage("volume add", name="db", size="4MiB", mode="active/passive", file=str(server.path / "db.img"))
+    file = str(server.path / "db.img")
+    await berlin.manage("volume add", name="db", size="4MiB", mode="active/passive", file=file, tuning=CACHED)
     await wait_for_health(berlin, is_healthy)
     session = await fill(berlin)
     assert await send(session, write_cdb(8, 8), NEW) == 0
@@ -278,11 +280,13 @@ async def test_primary_without_failover_recovers_by_the_advice(sites: ManagedSit
     assert await read(session, 8) == NEW
 
 
-async def add_replicated(sites: ManagedSites, server: FileServer, mode: str, creator: str) -> tuple[IscsiSession, Path]:
+async def add_replicated(
+    sites: ManagedSites, server: FileServer, mode: str, creator: str, **options: object
+) -> tuple[IscsiSession, Path]:
     """Return a session with the site that has the P-VOL, and the file of berlin's replica at the file server."""
     berlin = sites.berlin
     assert (await berlin.cli("site", "set", "--store", str(server.path)))[0] == 0
-    await sites[creator].manage("volume add", name="db", size="4MiB", mode=mode)
+    await sites[creator].manage("volume add", name="db", size="4MiB", mode=mode, **options)
     await wait_for_health(berlin, is_healthy)
     return await fill(sites[creator]), server.exported / (await berlin.list_files())["db"].relative_to(server.path)
 
@@ -303,7 +307,8 @@ async def test_replica_that_returns_without_flushed_writes_never_serves_them_old
     sites: ManagedSites, server: FileServer, mode: str, creator: str, activity: str
 ) -> None:
     berlin = sites.berlin
-    session, file = await add_replicated(sites, server, mode, creator)
+    options = {"tuning": CACHED} if activity == "unflushed write" else {}
+    session, file = await add_replicated(sites, server, mode, creator, **options)
     local = await berlin.admin_session()
     older = file.read_bytes()
     for lba in UNSAMPLED_LBAS:
@@ -429,6 +434,7 @@ async def test_file_system_that_was_shut_down_can_be_mounted_again(
         assert await send(session, write_cdb(0, 8), NEW) == 0
 
         await asyncio.to_thread(shut_down_file_system, disk)
+        assert await send(session, write_cdb(8, 8), NEW) != 0  # a failed write needs no acceptance
 
         async def try_unmount() -> bool:
             return (await run_to_end(["umount", str(disk)], TIMEOUT_SECONDS))[0] == 0
@@ -440,7 +446,7 @@ async def test_file_system_that_was_shut_down_can_be_mounted_again(
         disk.mkdir()
         await run("mount", device, disk)
         await until_reopened(site)
-        await follow_advice(site, "volume accept")
+        assert await read(session, 0) == NEW
         assert await read(session, FAR_LBA) == OLD
         assert await send(session, write_cdb(FAR_LBA, 8, fua=True), NEW) == 0
         await wait_for_health(site, is_healthy)

@@ -91,8 +91,8 @@ async def test_failed_flush_leaves_no_lost_data_in_the_cache(store: Store) -> No
     volume = await open_with_old_data(store)
     await lose_a_write(store, volume)
 
-    assert volume.read_now(0, 4096) is None
     assert volume.file_range_now(0, 4096) is None
+    assert volume.read_now(0, 4096) in (None, OLD)  # a miss starts the read, which may end at once
     assert await volume.read(0, 4096) == store.read_disk(0, 4096) == OLD
     assert volume.read_now(0, 4096) == OLD
     await accept_and_close(volume)
