@@ -410,6 +410,17 @@ def test_lone_write_is_durable_when_commit_now_returns(on_array_loop, disk):
     on_array_loop(scenario)
 
 
+def test_commit_now_succeeds_if_the_loop_has_become_busy_during_its_write(on_array_loop, disk, monkeypatch):
+    """Its caller may have been detached by then, and could only fail the command."""
+
+    async def scenario(volume):
+        monkeypatch.setattr(loop_handoff.Handoff, "has_idle_time", lambda _: not volume.unflushed.open_changes)
+        assert volume.commit_now([(0, NEW)])
+        assert disk.read(volume, 0, PAGE) == NEW
+
+    on_array_loop(scenario)
+
+
 def test_commit_now_declines_a_batch_and_a_write_behind_unflushed_data(on_array_loop):
     async def scenario(volume):
         assert not volume.commit_now([(0, NEW), (PAGE, NEW)])
