@@ -12,6 +12,7 @@ from types import MappingProxyType
 
 from storage_model.formats import Stored, Uint32, required
 from storage_model.nexus import ITNexus
+from storage_model.options.write_cache import CacheSetting
 from storage_model.pair.agreement import MAX_GROUP_PAIRS, RecordsByPair, leader_serial, lock_order
 from storage_model.pair.record import (
     Owner,
@@ -124,6 +125,7 @@ def next_epoch(
     joins_group: bool = False,
     renews_wwid: bool = False,
     settings: PairSettings | None = None,
+    write_cache: CacheSetting | None = None,
     is_active_active: bool = False,
 ) -> PairEpoch:
     """Return the pair's next epoch: the state, roles and quorum owner that result from ``request``.
@@ -132,7 +134,8 @@ def next_epoch(
     the split. ``volume_ids`` holds the unpaired WWIDs of both volumes by array serial number.
     ``joins_group`` is True if a CREATE would add a pair with automatic failover to an existing group. With
     ``renews_wwid``, a resync gives the pair a new WWID (:func:`needs_new_wwid`). ``settings`` are the configured
-    ones, which CREATE and CONFIGURE bring into force. Raises PairRefused.
+    ones, which CREATE and CONFIGURE bring into force together with ``write_cache``.
+    Raises PairRefused.
     """
     _check_preconditions(record, request, is_quorum=quorum)
     committed = record.basis
@@ -164,6 +167,8 @@ def next_epoch(
         arbiter=request.arbiter,  # the previous arbiter's register may already have been used
     )
     base = with_winner(base, committed, is_quorum=quorum)
+    if request.verb in (PairVerb.CREATE, PairVerb.CONFIGURE):
+        base = replace(base, write_cache=write_cache)
 
     if request.verb in _ADJUSTING_VERBS:
         return _adjusted_epoch(base, committed, request, settings, is_active_active=is_active_active)
@@ -568,6 +573,7 @@ def make_takeover_epoch(
         is_restored=restores or record.has_restored(request.serial),
         has_new_wwid=not keeps_wwid or committed.has_new_wwid,
         settings=committed.settings,
+        write_cache=record.write_cache,
         is_half_copied=record.has_half_copy(request.serial) or promotes_half_copy,
     )
     value = with_winner(value, committed)

@@ -132,4 +132,5 @@ def make_standalone_epoch(record: PairRecord, serial: str, other_serial: str, nu
     # A pair that was joining another group and has no arbiter yet stays outside that group, which may continue at the
     # peer.
     value = replace(value, is_joining=newest.committed.is_joining and not newest.committed.arbiter)
+    value = replace(value, write_cache=record.write_cache)  # the peer may have missed a prepared change of it
     return replace(value, epoch=number, is_forced=False, arbiter=" ".join(possible_arbiters(record)))

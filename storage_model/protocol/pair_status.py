@@ -208,7 +208,7 @@ class PairStatus:
     - ``suspended_at``: when a failure suspended replication, in Unix seconds; 0 if none did or the time is unknown.
     - ``is_isolated``: the array has dropped the link, because it cannot write to its state directory.
     - ``is_armed_mirror``: the quorum disk has armed itself, so ``state`` is PSUS although its writes are mirrored.
-    - ``is_writing_through``: the array serves alone, and makes each write durable before it gets GOOD.
+    - ``is_writing_through``: the array makes each write durable before it gets GOOD.
     - ``has_write_fence``: the volume is a quorum disk, and both arrays let only its latest winner write to its group.
     - ``stale_lun_sessions``: the number of sessions that still know the LUN by its previous WWID. Their commands are
       rejected until an operator reattaches their hosts.

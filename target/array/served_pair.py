@@ -175,6 +175,7 @@ class ServedPair:
             self.close()
             raise
 
+        self._write_cache = self.control.pair.configured_write_cache
         set_paired(self._store, True)
         peer.pairs.add(self.control)
 
@@ -236,11 +237,12 @@ class ServedPair:
         return Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED)
 
     async def configure(self, config: PairConfig) -> None:
-        """Take the new settings of ``config``, which come into force once the peer has them too."""
+        """Take the new settings of ``config`` and the write cache, which come into force once the peer has them too."""
         control = self.control
         before = self.config
         self.config = config
-        if config.settings == before.settings:
+        write_cache_before, self._write_cache = self._write_cache, control.pair.configured_write_cache
+        if (config.settings, self._write_cache) == (before.settings, write_cache_before):
             return
         control.settings.configure(config.settings)
         await self.peer.enable_failover()

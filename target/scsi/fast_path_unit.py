@@ -47,7 +47,6 @@ class FastPathUnit:
         "host_load",
         "host_name",
         "is_writable",
-        "is_write_through",
         "max_transfer_bytes",
         "unit_activity",
         "volume",
@@ -86,8 +85,6 @@ class FastPathUnit:
         self.counters = counters
 
         self.can_read_now, self.can_write_now = (True, True) if lu.pair is None else lu.pair.local_access
-        # Only a paired volume cannot write at once, and its replica decides for itself. This saves calls.
-        self.is_write_through = lu.must_write_through(nexus) if self.can_write_now else lu.is_write_through
 
     def submit_reads(self, batch: TaskBatch, extents: Sequence[tuple[int, int]]) -> bool:
         """Start the READs of ``batch``. ``extents`` has the byte offset and length of each."""

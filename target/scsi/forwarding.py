@@ -7,6 +7,7 @@ reply to a ping. A full link therefore delays a command but does not expire it.
 
 from asyncio import create_task, gather
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Final
 
 from storage_model.errors import CheckCondition
@@ -51,7 +52,7 @@ async def forward_command(
     command = _OutgoingCommand(context, pair, ping, admit_again, has_access)
     held = await command.lock_range()
     try:
-        async with pair.forwarding_slot(len(task.data_out) + task.data_in_length):
+        async with pair.forwarding_slot(len(task.data_out) + task.data_in_length), command.flushing_once():
             with pair.link_transfer(from_peer=False, is_yielding=command.is_yielding) as transfer:
                 return await command.run(transfer)
     finally:
@@ -107,6 +108,13 @@ class _OutgoingCommand:
         if self.is_yielding or ranges.has_exclusive(first, end):
             return await ranges.acquire_exclusive(first, end)
         return None
+
+    def flushing_once(self) -> AbstractAsyncContextManager[None]:
+        """Return the context manager within which the pieces of a WRITE that yields are sent."""
+        if self._write is None or not self.is_yielding:
+            return nullcontext()
+        offset, _ = self._write
+        return self._pair.flushing_once(offset, len(self._task.data_out))
 
     def _find_blocks(self) -> tuple[int, int] | None:
         """Return the first block that the command writes and the block after the last, or None if they are unknown."""
@@ -236,4 +244,4 @@ def _parse_write(context: CommandContext) -> tuple[int, bool] | None:
     flags, lba, count = block.parse_transfer(context)
     if not count or count * context.lu.block_length != len(context.task.data_out):
         return None
-    return lba * context.lu.block_length, is_verified or flags & FUA != 0 or context.lu.is_write_through
+    return lba * context.lu.block_length, is_verified or flags & FUA != 0

@@ -29,6 +29,9 @@ class LocalUnit:
     def get_tuning(self) -> Tuning:
         return self._lu.tuning
 
+    def is_cache_allowed(self) -> bool:
+        return self._lu.is_cache_allowed
+
     def has_peer_paths(self) -> bool:
         """Return True if the peer has port groups of its own, or has not reported them since this array started."""
         peer_groups = self._server.peer_port_groups

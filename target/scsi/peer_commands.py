@@ -72,12 +72,7 @@ class PeerCommands:
         return _to_forwarded_outcome(await self._server.execute_forwarded(self._lu, task))
 
     def submit_writes(
-        self,
-        writes: Sequence[tuple[int, Buffer]],
-        start: StartWrites,
-        done: Callable[[ForwardedOutcome], None],
-        *,
-        fua: bool,
+        self, writes: Sequence[tuple[int, Buffer]], start: StartWrites, done: Callable[[ForwardedOutcome], None]
     ) -> bool:
         """Start a batch of forwarded writes on the fast path. It is one task, so that aborts and resets wait for it.
 
@@ -99,7 +94,7 @@ class PeerCommands:
             assert isinstance(outcome, TaskOutcome)
             done(_to_forwarded_outcome(outcome))
 
-        if not start(on_written, fua=fua or lu.is_write_through):
+        if not start(on_written):
             return False
 
         # on_written needs these, but never runs before `start` has returned.
@@ -110,15 +105,14 @@ class PeerCommands:
         return True
 
     async def execute_writes(
-        self, writes: Sequence[tuple[int, Buffer]], write: Callable[[int, bool], Awaitable[None]], *, fua: bool
+        self, writes: Sequence[tuple[int, Buffer]], write: Callable[[int], Awaitable[None]]
     ) -> ForwardedOutcome:
         """Execute a batch of forwarded writes on the general path, as one task. The first error is its outcome."""
         lu = self._lu
 
         async def write_all(context: CommandContext) -> TaskOutcome:
-            is_durable = fua or lu.is_write_through
             pending = [
-                _write_locked(context, offset, data, partial(write, index, is_durable))
+                _write_locked(context, offset, data, partial(write, index))
                 for index, (offset, data) in enumerate(writes)
             ]
             try:

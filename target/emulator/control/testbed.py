@@ -166,7 +166,7 @@ class Testbed:
     async def power_off(self, seed: int | None = None) -> None:
         """Cut the power until :meth:`restart`, and wait until the volatile state is gone."""
         self._check_standalone("a power cut")
-        if not any(isinstance(unit.volume, WriteCache) for unit in self.array.units.values()):
+        if not any(isinstance(unit.base_volume, WriteCache) for unit in self.array.units.values()):
             raise UserError("a power cut needs an array that records its unflushed writes", fix="omit record=False")
         async with self.operation_lock:
             self.cut_power(None, seed)
@@ -248,8 +248,8 @@ class Testbed:
         """Give each unshared LU a write cache, now and when a reload changes the LUs."""
         self.faults.emulates_write_cache = True
         for unit in self.array.units.values():
-            if unit.coordinator is None and not isinstance(unit.volume, WriteCache):
-                unit.volume = WriteCache(unit.volume)
+            if unit.coordinator is None and not isinstance(unit.base_volume, WriteCache):
+                unit.set_volume(WriteCache(unit.base_volume))
 
     def _begin_outage(self, reason: str, *, loses_cache: bool, seed: int | None = None) -> None:
         if self._power_return is not None:
@@ -273,8 +273,8 @@ class Testbed:
 
             try:
                 # A SANITIZE or FORMAT UNIT continues, so the blocks that it has already erased must stay erased.
-                if loses_cache and isinstance(unit.volume, WriteCache) and unit.operation is None:
-                    lost = await unit.volume.discard(seed, unit.lun)
+                if loses_cache and isinstance(unit.base_volume, WriteCache) and unit.operation is None:
+                    lost = await unit.base_volume.discard(seed, unit.lun)
                     log.info("LUN %d: %s: %d unflushed writes were discarded", unit.lun, reason, lost)
                 else:
                     await unit.volume.flush()

@@ -88,7 +88,8 @@ class WriteRecorder:
         self.problem: UserError | None = None
         """The reason why the record lacks a change."""
         self.configs = {each.unit.lun: each.config for each in volumes}
-        self._caches = {each.unit: each.unit.volume for each in volumes if isinstance(each.unit.volume, WriteCache)}
+        units = [each.unit for each in volumes]
+        self._caches = {unit: unit.base_volume for unit in units if isinstance(unit.base_volume, WriteCache)}
         self._identities = _identify(volumes)
         self._clock = count(1)
         self._sizes: dict[int, int] = {}
@@ -230,7 +231,7 @@ class WriteRecorder:
         command = self._find_command()
         context = command.context
         if is_atomic and context is not None:  # a disk may cache it like any other write
-            fua = bool(context.cdb[1] & FUA) or unit.must_write_through(context.task.nexus)
+            fua = bool(context.cdb[1] & FUA) or unit.volume is not unit.base_volume
 
         # A long command changes its range in several calls.
         start = unit.lun * LUN_SPAN + span.start
@@ -250,7 +251,7 @@ class WriteRecorder:
 
 
 def _identify(volumes: Sequence[ServedVolume]) -> dict[int, object]:
-    return {each.unit.lun: (each.unit.volume, each.unit.identity) for each in volumes}
+    return {each.unit.lun: (each.unit.base_volume, each.unit.identity) for each in volumes}
 
 
 def explain_file_error(error: OSError) -> UserError:

@@ -33,6 +33,7 @@ from target.configuration.portals import all_portal_groups
 from target.configuration.reload import describe_changes, volume_changes
 from target.configuration.site_record import DefaultStore, Setup
 from target.configuration.volume_files import keep_equivalent_paths
+from target.management.commands.cache_flush import wait_for_cache_flushes
 from target.management.commands.hosts import list_sessions
 from target.management.commands.listener_probe import probe_listener
 from target.management.execution.context import Context, handles
@@ -53,6 +54,7 @@ async def reload(context: Context, request: Request) -> ReloadResult:
 
     with context.job.protected():
         changes = await context.reloader.reload(present)
+    await wait_for_cache_flushes(context, list(context.array.volumes))
     return ReloadResult(context.site, tuple(changes), has_file=bool(context.reloader.sources.file))
 
 

@@ -257,7 +257,7 @@ class Reconciler:
         was_removal_cancelled = pending is Pending.REMOVE or (pending is Pending.REPLACE and _is_current_p_vol(control))
         if control.replica.is_connected or was_removal_cancelled:
             await volume.set_pending(None)
-        return volume.require().pending is not None or control.settings.is_pending
+        return volume.require().pending is not None or control.settings.is_pending or volume.is_flushing_cache
 
     def _check_overwritable(self, volume: SiteVolume, creation: Creation) -> None:
         """Raise UserError if a former replica that the new pair would overwrite has been put back into service."""

@@ -220,6 +220,12 @@ class SiteVolume:
         if (own := record.settings.with_live_settings(settings)) != record.settings:
             await self._write(replace(record, settings=own))
 
+    @property
+    def is_flushing_cache(self) -> bool:
+        """True until the local disk has the writes from before the write cache was turned off."""
+        served = self._array.volumes.get(self.name)
+        return served is not None and served.is_flushing_cache
+
     async def clear_needs_backup(self) -> None:
         await self._write(replace(self._require_record(), needs_backup=False))
 

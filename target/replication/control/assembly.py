@@ -114,5 +114,4 @@ def _route_through_pair(unit: LogicalUnit, volume: Volume, control: PairControl)
     if isinstance(volume, SnapshotVolume):
         volume.chain.read_from_peer = control.pair.s_vol.snapshot_reads.read_from_peer
     unit.identity = UnitIdentity(control.replica.wwid)
-    unit.pair = control
-    unit.volume = PairedVolume(control.replica, control.pair.p_vol, control.pair.s_vol)
+    unit.set_volume(PairedVolume(control.replica, control.pair.p_vol, control.pair.s_vol), control)

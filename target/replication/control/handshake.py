@@ -107,6 +107,7 @@ class Handshake:
                 fence=advertised.fence,
                 leased=advertised.leased,
                 auto_failover=advertised.auto_failover,
+                write_cache=advertised.write_cache,
             )
 
     def on_link_down(self) -> None:

@@ -13,6 +13,9 @@ The settings in force are part of the epoch (``PairEpoch.settings``). The config
 Automatic failover is switched on or off one pair at a time. That is safe, because an arbiter is selected only if all
 members have the setting, and a secondary takes over only if all members have an arbiter.
 
+The write cache changes in the same way, but is on only if both arrays are configured so (``cache_mode``). Every commit
+in PAIR first flushes both disks.
+
 After a link loss in step 2, the arrays can have the pair in different groups. It then has a handshake of its own, which
 resolves the epoch, and does not keep either group from connecting.
 """
@@ -23,7 +26,7 @@ from collections.abc import Awaitable, Callable
 
 from storage_model.pair.record import PairRefused, PairSettings
 from storage_model.pair.request import PairRequest
-from storage_model.pair.states import PairState, PairVerb
+from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.pair.timeouts import COMMIT_TIMEOUT_SECONDS
 from storage_model.volume import VolumeError
 from target.replication.control.group import PairGroup
@@ -68,7 +71,14 @@ class SettingsChange:
         A new pair that joins a group does not count, because it may first need a full copy.
         """
         replica = self._replica
-        return replica.settings != replica.identity.settings or replica.is_leaving_group or self._is_joining_after_move
+        is_moving = replica.is_leaving_group or self._is_joining_after_move
+        return replica.settings != replica.identity.settings or is_moving or self._is_cache_pending()
+
+    def _is_cache_pending(self) -> bool:
+        """Return True if the epoch lacks the configured write cache, unless the pair's state or peer rules that out."""
+        replica = self._replica
+        can_change = replica.state is PairState.PAIR and self._pair.agreed_write_cache is not None
+        return can_change and replica.record.committed.write_cache is not self._pair.configured_write_cache
 
     def can_enter(self, group: str) -> bool:
         """Return False if a move to ``group`` would now leave a pair with automatic failover without an arbiter."""
@@ -104,7 +114,10 @@ class SettingsChange:
         replica = self._replica
         peer = self._pair.handshake.peer_pair
         is_agreed = peer is not None and peer.settings == replica.identity.settings
-        return is_agreed and replica.is_leader and replica.settings != replica.identity.settings
+        is_in_force = replica.settings == replica.identity.settings and (
+            replica.role is PairRole.SMPL or replica.record.committed.write_cache is self._pair.agreed_write_cache
+        )
+        return is_agreed and replica.is_leader and not is_in_force
 
     def _can_commit(self) -> bool:
         """Return True if the state of the pair allows the commit. A resync image ties the pair to its group."""

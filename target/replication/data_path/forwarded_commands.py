@@ -25,7 +25,7 @@ from storage_model.protocol.forward_frames import (
 )
 from storage_model.protocol.link_frames import Answer, Frame, FrameType, WriteFlag
 from storage_model.standards.scsi_task import ScsiStatus
-from storage_model.volume import Buffer, InTransition
+from storage_model.volume import Buffer, InTransition, Writes
 from target.replication.data_path.host_access import check_read, check_write
 from target.replication.data_path.p_vol import KeptData, PrimaryVolume
 from target.replication.data_path.s_vol import SecondaryVolume
@@ -39,6 +39,7 @@ _BUSY_OUTCOME = ForwardedOutcome(ScsiStatus.BUSY)
 _UNKNOWN_OUTCOME = ForwardedOutcome(OUTCOME_UNKNOWN)
 
 _FUA: Final = int(WriteFlag.FUA)  # enum operations are slow in Python 3.11
+_PIECE: Final = int(WriteFlag.PIECE)
 _INCOMING_LIMITS = 1024, 64 << 20
 """The limits on the peer's FORWARD_WRITES frames in progress for one pair: number of frames, and payload bytes.
 
@@ -54,23 +55,18 @@ class ForwardingUnit(Protocol):
         ...
 
     def submit_writes(
-        self,
-        writes: Sequence[tuple[int, Buffer]],
-        start: StartWrites,
-        done: Callable[[ForwardedOutcome], None],
-        *,
-        fua: bool,
+        self, writes: Sequence[tuple[int, Buffer]], start: StartWrites, done: Callable[[ForwardedOutcome], None]
     ) -> bool:
-        """Admit a batch of writes as one task, and pass its callback and FUA bit to ``start``, which writes the volume.
+        """Admit a batch of writes as one task, and pass its callback to ``start``, which writes the volume.
 
         Return False, without side effects, if the batch would have to wait or would fail.
         """
         ...
 
     async def execute_writes(
-        self, writes: Sequence[tuple[int, Buffer]], write: Callable[[int, bool], Awaitable[None]], *, fua: bool
+        self, writes: Sequence[tuple[int, Buffer]], write: Callable[[int], Awaitable[None]]
     ) -> ForwardedOutcome:
-        """Execute a batch of writes as one task, by calling ``write`` with the index and the FUA bit of each."""
+        """Execute a batch of writes as one task, by calling ``write`` with the index of each."""
         ...
 
     def abort_forwarded(self) -> None:
@@ -263,16 +259,18 @@ class CommandForwarder:
         # The peer has kept a copy of the batch, so mirroring need not send the data back. Instead, refer(first, count)
         # encodes a reference to those writes of the batch.
         refer = partial(self._refer_to_kept, self._link_losses, frame.epoch, number)
-        start = partial(self._p_vol.submit_writes, writes, kept=partial(refer, 0, len(writes)))
-        done = partial(self._on_writes_done, frame.request, size)
         fua = frame.flags & _FUA != 0
+        is_piece = frame.flags & _PIECE != 0
+        kept = partial(refer, 0, len(writes))
+        start = partial(self._p_vol.submit_writes, writes, fua=fua, kept=kept, is_piece=is_piece)
+        done = partial(self._on_writes_done, frame.request, size)
 
         # Try the fast path, and fall back to the general path if the batch must wait.
-        if not unit.submit_writes(writes, start, done, fua=fua):
-            done(await unit.execute_writes(writes, partial(self._write, writes, refer), fua=fua))
+        if not unit.submit_writes(writes, start, done):
+            done(await unit.execute_writes(writes, partial(self._write, writes, refer, fua=fua, is_piece=is_piece)))
 
     async def _write(
-        self, writes: Sequence[tuple[int, Buffer]], refer: Callable[[int, int], bytes], index: int, fua: bool
+        self, writes: Writes, refer: Callable[[int, int], bytes], index: int, *, fua: bool, is_piece: bool
     ) -> None:
         """Execute write ``index`` of a forwarded batch on the P-VOL's general path."""
         gate = self._replica.host_gate
@@ -282,7 +280,7 @@ class CommandForwarder:
         try:
             if self._replica.role is not PairRole.P_VOL:
                 raise InTransition(f"the primary has moved to {self._replica.sites.peer}; the host must retry")
-            await self._p_vol.write(offset, len(data), data, fua=fua, kept=kept)
+            await self._p_vol.write(offset, len(data), data, fua=fua, kept=kept, is_piece=is_piece)
         finally:
             gate.leave()
 

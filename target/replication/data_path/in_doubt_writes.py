@@ -8,6 +8,7 @@ until its outcome is known:
 - The S-VOL's array knows whether a forwarded command's write has arrived, because its frame has the flag FORWARDED. The
   P-VOL is written first, so both replicas then have the data. If the write has not arrived and this array takes over,
   the command was not executed. If it has arrived, the host gets GOOD at once, which also saves a round trip.
+  If the frame has the flag PARALLEL, the P-VOL has the data durably only once the notification FLUSHED has arrived.
 
 In all other cases, OutcomeUnknown is raised, and the transport drops the host's connection.
 
@@ -22,6 +23,7 @@ from typing import Final
 from storage_model.errors import CheckCondition
 from storage_model.pair.states import PairRole
 from storage_model.pair.timeouts import HOST_COMMAND_TIMEOUT_SECONDS, MAX_IO_HOLD_SECONDS
+from storage_model.protocol.link_frames import Frame, WriteFlag
 from storage_model.volume import InTransition, NotReady, OutcomeUnknown
 from target.replication.replica.replica import Replica
 from target.scsi.unit.task import PEER_NEXUS, ScsiTask
@@ -102,11 +104,17 @@ class AwaitedWrite:
     may_have_arrived: bool = False
     applied: dict[int, int] = field(default_factory=dict)
     """The lengths of the pieces that the S-VOL has, by byte offset."""
+    flushed: dict[int, int] = field(default_factory=dict)
+    """The same for the P-VOL."""
+
+    @property
+    def is_on_s_vol(self) -> bool:
+        return sum(self.applied.values()) >= self.length_bytes
 
     @property
     def is_applied(self) -> bool:
         """True if both replicas have all of the data."""
-        return sum(self.applied.values()) >= self.length_bytes
+        return self.is_on_s_vol and sum(self.flushed.values()) >= self.length_bytes
 
 
 class AwaitedWrites:
@@ -127,16 +135,31 @@ class AwaitedWrites:
             self._writes.remove(write)
 
     @contextmanager
-    def applying(self, offset_bytes: int, length_bytes: int) -> Iterator[None]:
+    def applying(self, frame: Frame) -> Iterator[None]:
         """Record a flagged write while the S-VOL applies it. If it fits several commands, it proves none of them."""
-        matches = [each for each in self._writes if 0 <= offset_bytes - each.offset_bytes < each.length_bytes]
+        matches = self._find(frame.offset_bytes)
         for each in matches:
             each.may_have_arrived = True
         yield
         if len(matches) == 1:
-            matches[0].applied[offset_bytes] = length_bytes
-            if matches[0].is_applied:
-                matches[0].on_applied()
+            write = matches[0]
+            write.applied[frame.offset_bytes] = frame.length_bytes
+            if not frame.flags & WriteFlag.PARALLEL:
+                write.flushed[frame.offset_bytes] = frame.length_bytes
+            if write.is_applied:
+                write.on_applied()
+
+    def on_flushed(self, offset_bytes: int, length_bytes: int) -> None:
+        """Record that the P-VOL has durably stored a write that had the flag PARALLEL."""
+        matches = self._find(offset_bytes)
+        if len(matches) == 1:
+            write = matches[0]
+            write.flushed[offset_bytes] = length_bytes
+            if write.is_applied:
+                write.on_applied()
+
+    def _find(self, offset_bytes: int) -> list[AwaitedWrite]:
+        return [each for each in self._writes if 0 <= offset_bytes - each.offset_bytes < each.length_bytes]
 
     def on_resync(self) -> None:
         """Record that a resync may bring any of the writes without the flag."""
@@ -154,6 +177,6 @@ class AwaitedWrites:
 
         # A takeover discards the writes that only the peer has.
         has_taken_over = replica.record.committed.superseded == replica.identity.peer_serial
-        if has_taken_over and replica.role is PairRole.P_VOL and not write.may_have_arrived:
-            return False
+        if has_taken_over and replica.role is PairRole.P_VOL and (write.is_on_s_vol or not write.may_have_arrived):
+            return write.is_on_s_vol
         raise OutcomeUnknown(f"{replica.sites.peer} did not report the result of a forwarded command")

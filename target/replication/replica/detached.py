@@ -27,6 +27,9 @@ class Detached:
     def get_tuning(self) -> Tuning:
         return NO_TUNING
 
+    def is_cache_allowed(self) -> bool:
+        return False
+
     def has_peer_paths(self) -> bool:
         return False
 

@@ -138,8 +138,7 @@ async def orwrite(context: CommandContext) -> TaskOutcome:
         epoch = lu.pair_epoch
         held = await lu.range_lock.acquire_exclusive(lba, lba + len(data) // lu.block_length)
         try:
-            fua = bool(flags & FUA) or lu.must_write_through(task.nexus)
-            await _set_bits(lu, task, lba * lu.block_length, memoryview(data), epoch, fua=fua)
+            await _set_bits(lu, task, lba * lu.block_length, memoryview(data), epoch, fua=bool(flags & FUA))
         finally:
             lu.range_lock.release(held)
     return TaskOutcome(transfer_length_bytes=length)

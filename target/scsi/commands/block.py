@@ -1,6 +1,7 @@
 """Block commands (SBC-3 5). READ and WRITE are the data path and minimise calls and copies. [C]"""
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import Final
 
@@ -90,7 +91,6 @@ async def write_blocks(
 
     Returns a GOOD outcome with ``transfer_length_bytes``, so that WRITE needs no additional coroutine.
     """
-    fua = fua or lu.must_write_through(task.nexus)
     # A replicated write needs an exclusive lock in two cases: the peer has forwarded it and completes it as soon as the
     # mirrored data arrives there, or it may have to wait for the replication link.
     if data and lu.pair is not None and (is_awaited(lu, task) or _must_queue(lu, lu.pair, lba, len(data), fua=fua)):
@@ -139,22 +139,23 @@ async def _write_queued(
     host has retried it at the peer, and then overwrite newer data. The lock delays neither reads nor a resync.
     """
     epoch = lu.pair_epoch
-    start = 0
+    offset = lba * lu.block_length
     held = await lu.range_lock.acquire_exclusive(lba, lba + len(data) // lu.block_length)
     try:
         is_yielding = lu.must_yield(len(data), fua=fua)
-        with pair.link_transfer(from_peer=task.nexus is PEER_NEXUS, is_yielding=is_yielding) as transfer:
-            while start < len(data) and not task.is_aborted:
-                wanted = min(len(data) - start, MAX_VOLUME_WRITE_BYTES)
-                length = await wait_for_link(task, transfer, wanted, is_divisible=True)
-                if not pair.is_write_still_valid(epoch):  # the pair has changed during a wait; the host retries
-                    raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
+        is_flushed_once = is_yielding and not is_awaited(lu, task)  # the peer would not wait for that flush
+        async with pair.flushing_once(offset, len(data)) if is_flushed_once else nullcontext():
+            with pair.link_transfer(from_peer=task.nexus is PEER_NEXUS, is_yielding=is_yielding) as transfer:
+                while data and not task.is_aborted:
+                    wanted = min(len(data), MAX_VOLUME_WRITE_BYTES)
+                    length = await wait_for_link(task, transfer, wanted, is_divisible=True)
+                    if not pair.is_write_still_valid(epoch):  # the pair has changed during a wait; the host retries
+                        raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
 
-                if not task.is_aborted:
-                    offset = lba * lu.block_length + start
-                    piece = data[start : start + length]
-                    await write_awaited(lu, task, offset, partial(lu.volume.write, offset, piece, fua=fua))
-                start += length
+                    if not task.is_aborted:
+                        await write_awaited(lu, task, offset, partial(lu.volume.write, offset, data[:length], fua=fua))
+                    offset += length
+                    data = data[length:]
     finally:
         lu.range_lock.release(held)
 
@@ -188,7 +189,7 @@ async def write_bytes(
             block[: len(rest)] = rest
             check_same_epoch(lu, epoch)
             if not task.is_aborted:
-                await lu.volume.write(last_lba * block_length, block, fua=fua or lu.must_write_through(task.nexus))
+                await lu.volume.write(last_lba * block_length, block, fua=fua)
         finally:
             lu.range_lock.release(held)
     return outcome
@@ -264,7 +265,7 @@ def write(context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
     direct = lu.direct_volume
     offset = lba * lu.block_length
     length = count * lu.block_length
-    fua = flags & FUA != 0 or lu.must_write_through(context.task.nexus)
+    fua = flags & FUA != 0
 
     if len(data) != length:  # a residual, so the data may end inside a block
         return write_bytes(lu, context.task, lba, get_data_out(context, length), length, fua=fua)
@@ -413,8 +414,7 @@ async def compare_and_write(context: CommandContext) -> TaskOutcome:
         if task.is_aborted:
             return TaskOutcome(ScsiStatus.BUSY)  # only the peer gets this status, for a command that it has forwarded
 
-        fua = bool(cdb[1] & FUA) or lu.must_write_through(task.nexus)
-        await write_once(lu, task, lba * lu.block_length, data[length : 2 * length], fua=fua)
+        await write_once(lu, task, lba * lu.block_length, data[length : 2 * length], fua=bool(cdb[1] & FUA))
     finally:
         lu.range_lock.release(held)
     return TaskOutcome(transfer_length_bytes=2 * length)

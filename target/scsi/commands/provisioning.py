@@ -85,8 +85,6 @@ async def _zero_blocks(lu: LogicalUnit, task: ScsiTask, lba: int, count: int, *,
     same_range = lu.zeroed_ranges.setdefault((lba, count), InflightLimit(1, 0))
     async with _admitted(lu, task, same_range, 0):
         await (_unmap_range if is_unmap else _write_zeros)(lu, task, start, end)
-        if lu.must_write_through(task.nexus) and not task.is_aborted:
-            await lu.volume.flush()
 
 
 async def _write_zeros(lu: LogicalUnit, task: ScsiTask, start: int, end: int) -> None:
@@ -162,7 +160,7 @@ async def _zero_piece(
     end = end_offset // lu.block_length
 
     write = partial(zero, offset, end_offset - offset)
-    is_flagged = is_awaited(lu, task) and not lu.is_write_through  # the peer must wait for the flush
+    is_flagged = is_awaited(lu, task)
     acquire = ranges.acquire_exclusive if is_flagged else ranges.acquire_shared  # as write_awaited requires
     held = await acquire(first, end)
     try:

@@ -83,7 +83,7 @@ class ErasableUnit(Protocol):
 
     lun: int
     block_length: int
-    volume: Volume
+    base_volume: Volume  # an operation flushes at its checkpoints, and before it completes
     operation: "BackgroundOperation | None"
     operation_store: OperationStore
     throttle: ThrottleFunction
@@ -237,7 +237,7 @@ class BackgroundOperation:
         if operation.is_sanitize and lu.snapshots is not None:
             await lu.snapshots.erase()  # first, or the passes would copy the data to them
         if operation.is_sanitize:
-            await lu.volume.erase_atomic_journal()  # it may have a copy of written data
+            await lu.base_volume.erase_atomic_journal()  # it may have a copy of written data
 
         checkpoint_bytes = logged_bytes = self._done_bytes
         while self._done_bytes < operation.total_bytes:
@@ -248,7 +248,7 @@ class BackgroundOperation:
             # Flush each pass before the next, or the write cache would merge the passes into one.
             end_of_pass = self._done_bytes % operation.size_bytes == 0
             if end_of_pass or self._done_bytes - checkpoint_bytes >= CHECKPOINT_BYTES:
-                await lu.volume.flush()  # a checkpoint must cover only durable progress
+                await lu.base_volume.flush()  # a checkpoint must cover only durable progress
                 checkpoint_bytes = self._done_bytes
                 self.operation = operation.with_progress(checkpoint_bytes)
                 await lu.operation_store.save(self.operation)
@@ -265,18 +265,18 @@ class BackgroundOperation:
         remaining = operation.size_bytes - position
 
         if operation.method is EraseMethod.CRYPTOGRAPHIC_ERASE:
-            await lu.volume.replace_key()
+            await lu.base_volume.replace_key()
             return remaining
 
         if not operation.pattern:
             length = min(UNMAP_CHUNK_BYTES, remaining)
-            await lu.volume.unmap(position, length)
+            await lu.base_volume.unmap(position, length)
             await no_throttle(length)  # only yields, because an unmap moves no data
             return length
 
         length = min(WRITE_CHUNK_BYTES, remaining)
         block = operation.pattern_block(pass_index, lu.block_length)
-        await lu.volume.write(position, block * (length // lu.block_length))
+        await lu.base_volume.write(position, block * (length // lu.block_length))
         await lu.throttle(length)
         return length
 

@@ -10,10 +10,12 @@ from collections.abc import AsyncIterator, Awaitable, Mapping
 from contextlib import asynccontextmanager
 from typing import Self
 
+from storage_model.options.write_cache import CacheSetting
 from storage_model.pair.record import PairEpoch, PairRefused
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.pair.tiebreak import is_p_vol_arbiter
 from storage_model.protocol.link_frames import FrameType
+from target.catalog.tuning import Tuning
 from target.replication.replica.replica import Replica
 from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import Array, Site, sleep
@@ -67,6 +69,18 @@ class InMemorySites:
         """Let every disk serve the fast path. Call this before :meth:`start`."""
         for member in self.members:
             member.disk.volume.enable_fast_path()
+
+    def enable_write_cache(self) -> Self:
+        """Turn the write cache of every volume on. Call this before :meth:`start`."""
+        for member in self.members:
+            member.tuning = Tuning(write_cache=CacheSetting.ON)
+        return self
+
+    async def set_write_cache(self, setting: CacheSetting | None) -> None:
+        """Change the setting at both running arrays. A pair in PAIR commits it with a new epoch."""
+        for array in self.arrays:
+            array.set_write_cache(setting)
+        await self.quiet()
 
     async def __aenter__(self) -> Self:
         await self.start()

@@ -23,6 +23,7 @@ from target.catalog.settings import Mode, VolumeSettings
 from target.catalog.tuning import list_options
 from target.configuration.options import list_volume_settings
 from target.configuration.volumes import Pending, check_name
+from target.management.commands.cache_flush import wait_for_cache_flushes
 from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
 from target.management.commands.snapshots import list_space_needs
 from target.management.commands.volume import outcome, pairing
@@ -260,6 +261,7 @@ async def _set_group(context: Context, request: VolumeSetRequest) -> VolumeResul
         for name, settings in changed_local.items():
             with context.job.protected():
                 await open_volume(context, name).configure(settings)
+        await wait_for_cache_flushes(context, changed_local)
 
         shown = request.name if request.name in names else names[0]
         result = outcome.describe_result(shown, [], await inspect_sites(change.sites, shown))
@@ -345,6 +347,7 @@ async def _configure_local(
 
     with context.job.protected():
         await open_volume(context, name).configure(settings)
+    await wait_for_cache_flushes(context, [name])
 
 
 def _plan_tuning(sites: Sequence[InspectedSite], name: str, settings: VolumeSettings) -> Plan:
