@@ -55,6 +55,7 @@ PREFIXES = {
     Suite.FAULTS: (
         f"{_FIXTURE}::test_service_leaves_an_isolated_site",
         f"{_FIXTURE}::test_silent_loss",
+        f"{_FIXTURE}::test_unflushed_write",
         f"{_CLUSTER}::test_loss_of_the_owners_site",
         f"{_CLUSTER}::test_planned_stop",
         f"{_CLUSTER}::test_queued_writes_of_a_former_owner",
@@ -78,6 +79,7 @@ PREFIXES = {
         "tests/system/systemd/test_units.py::test_killed_array_is_restarted",
         "tests/system/systemd/test_units.py::test_upgrade_keeps_the_service_running",
         "tests/system/ceph/test_one_gateway.py::test_writes_unmap_and_resize",
+        "tests/system/ceph/test_one_gateway.py::test_change_without_a_flush",
         "tests/system/ceph/test_two_gateways.py::test_the_standby_takes_over",
         "tests/system/ceph/test_two_sites.py::test_add_grow_snapshot_restore_and_failover",
     ),

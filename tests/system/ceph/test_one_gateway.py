@@ -32,6 +32,7 @@ from tests.support.cdbs import TEST_UNIT_READY
 from tests.support.cli import cli
 from tests.support.config_sections import PairSpec
 from tests.support.disk_user import GOOD, NO_MEDIUM, NO_SPACE, SECONDS, TRY_AGAIN, result_of
+from tests.support.durable_changes import CHANGES
 from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.management import manage
 from tests.system.ceph.gateways import Gateways
@@ -83,6 +84,15 @@ async def test_writes_unmap_and_resize_are_reflected_in_data_and_extents(gateway
     assert result_of(await host.session.execute(0, TEST_UNIT_READY)) == (6, 0x2A09)
     assert await host.blocks() == 1 << 31 and await host.write((1 << 31) - 8, X) == GOOD
     assert await host.extents(2 * OBJECT) == [(2 * OBJECT, 4097 * OBJECT, False)]  # as far as one query goes
+
+
+async def test_change_without_a_flush_is_in_ceph_before_good(gateways: Gateways) -> None:
+    host = await gateways.start(1)
+    for command, expected in CHANGES:
+        assert await host.execute(command.cdb, command.data_out) == GOOD
+        gateways.arrays[1].process.send_signal(signal.SIGSTOP)  # so that it cannot write anything back
+        assert gateways.content()[: len(expected)] == expected
+        gateways.arrays[1].process.send_signal(signal.SIGCONT)
 
 
 async def test_crash_keeps_serial_and_keys_and_rolls_back_a_torn_write(gateways: Gateways, tmp_path: Path) -> None:

@@ -1,5 +1,6 @@
 """Faults under the fixture ``linux_cluster``. The manual shows some of these tests as its examples."""
 
+import json
 import re
 import sys
 import time
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from pairvol.testing import ClusterFailed
+from target.volumes.file_system import PageCache
 from tests.support.pages import page
 from tests.system.clusters.records import measure, missing, parse, parse_starts, twice
 
@@ -38,6 +40,25 @@ def test_service_survives_a_site_loss(linux_cluster):
 
     standby.wait_until("mountpoint /srv/shop")
     assert standby.run("cat /srv/shop/orders").stdout == "order 1\n"
+
+
+def test_unflushed_write_is_on_both_disks_before_a_site_loss(linux_cluster):
+    cluster = linux_cluster(files="/srv/shop")
+    owner, standby = cluster.owner, cluster.standby
+    # With an existing file and a long commit interval, ext4 has no reason to send a flush.
+    owner.run("mount -o remount,commit=600 /srv/shop; head -c 1M /dev/zero >/srv/shop/orders; sync")
+    owner.run("yes order | dd of=/srv/shop/orders bs=4k count=256 iflag=fullblock oflag=direct conv=notrunc")
+
+    for site in owner.site, standby.site:
+        volumes = json.loads(site.pairvol("volume", "list", "--json").stdout)["volumes"]
+        (path,) = (Path(volume["file"]) for volume in volumes if volume["name"] == "data")
+        with path.open("rb") as file:
+            assert PageCache(file.fileno()).is_clean(path.stat().st_size)
+
+    owner.power_off()
+    owner.site.kill()
+    standby.wait_until("mountpoint /srv/shop")
+    standby.run("yes order | head -c 1M | cmp - /srv/shop/orders")
 
 
 def test_pacemaker_fences_with_fence_mpath_after_a_site_loss(linux_cluster):
