@@ -13,6 +13,7 @@ from target.replication.witness.registers import WitnessRegisters
 from target.scsi.local_unit import LocalUnit
 from tests.campaigns.chaos.quorum.nodes import QUORUM_LUN
 from tests.campaigns.simulation.active_active_mutants import named_without_asking
+from tests.campaigns.simulation.features import Schedule
 from tests.campaigns.simulation.invariants import Invariant
 from tests.campaigns.simulation.mutant import DirectedTest, Method, Mutant, Search
 
@@ -73,7 +74,8 @@ QUORUM_MUTANTS = {
         ),
     ),
     "paced-owner-overdue-too-early": Mutant(
-        (Arming, "_become_overdue", _overdue_after_half), caught_by=Search(Invariant.UNDISTURBED_OWNER)
+        (Arming, "_become_overdue", _overdue_after_half),
+        caught_by=Search(Invariant.UNDISTURBED_OWNER, lambda run: run.schedule is Schedule.PERSISTENT),
     ),
     "in-flight-write-fails-at-link-loss": Mutant(
         (PrimaryVolume, "_apply", _failed_by_link_loss),
@@ -81,7 +83,7 @@ QUORUM_MUTANTS = {
     ),
     "renewal-answered-locally": Mutant(
         (target.replication.control.quorum_owner, "check_up_to_date", _not_confirmed),
-        caught_by=Search(Invariant.ONE_OWNER, lambda run: run.has_witness),
+        caught_by=Search(Invariant.WINNER_ALONE, lambda run: run.has_witness),
     ),
     "survivor-does-not-arbitrate": Mutant(
         (quorum_state, "can_arbitrate_alone", lambda original: lambda replica: False),
