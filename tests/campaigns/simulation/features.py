@@ -56,6 +56,20 @@ class Loss(Enum):
     BOTH_ARRAYS = "both arrays lost power"
 
 
+class Command(Enum):
+    """A way in which the host of ``Scenario.LOST_CACHES`` changes blocks."""
+
+    WRITE = "WRITE"
+    BATCH = "batch of WRITEs"
+    LONG_WRITE = "long WRITE"
+    WRITE_AND_VERIFY = "WRITE AND VERIFY"
+    WRITE_SAME = "WRITE SAME"
+    WRITE_SAME_ZEROS = "WRITE SAME of zeros"
+    WRITE_SAME_UNMAP = "WRITE SAME with UNMAP"
+    UNMAP = "UNMAP"
+    COMPARE_AND_WRITE = "COMPARE AND WRITE"
+
+
 @dataclass(frozen=True)
 class Fencing:
     """Parameters of the reservation workload. ``think`` is a mean in seconds, ``preempt`` a probability."""
@@ -99,6 +113,7 @@ class Features:
     scenario: Scenario | None = None
     losses: tuple[Loss, ...] = ()
     """The faults of ``Scenario.LOST_CACHES``."""
+    commands: tuple[Command, ...] = tuple(Command)
     unreplicated: tuple[str, ...] = ()
     """The volumes that belong to no pair."""
     # The remaining features apply to active/passive pairs only.
@@ -167,7 +182,7 @@ def draw_features(seed: int) -> Features:
 def _draw_lost_caches(random: Random, *, is_active_active: bool) -> Features:
     pairs = random.choice(((DATA, LOG), (DATA, LOG), (DATA,)))
     has_auto_failover = not is_active_active and random.random() < 0.5
-    has_write_cache, switches_cache = random.choice(((False, False),) * 4 + ((True, False),) * 2)
+    has_write_cache, switches_cache = random.choice(((False, False),) * 3 + ((True, False), (True, True)))
     return Features(
         pairs,
         group=pairs if random.random() < 0.5 else (),
@@ -178,6 +193,7 @@ def _draw_lost_caches(random: Random, *, is_active_active: bool) -> Features:
         switches_cache=switches_cache,
         scenario=Scenario.LOST_CACHES,
         losses=tuple(random.sample(tuple(Loss), random.choice((1, 1, 2, 4)))),
+        commands=(Command.WRITE, *random.sample(tuple(Command), random.choice((1, 2, len(Command))))),
         unreplicated=() if LOG in pairs else (LOG,),
         reports_staleness=has_auto_failover,
         has_auto_failover=has_auto_failover,

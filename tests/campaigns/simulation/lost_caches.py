@@ -1,11 +1,11 @@
-"""A run in which page caches are lost under a host that keeps running and never flushes.
+"""A run in which page caches are lost under a host that keeps running and, with the default, never flushes.
 
 In each round, the host writes, and a ``Loss`` strikes at the instant of a GOOD. Any later write or idle period would
 flush the disks, and hide a write that was only cached. The flushes of one array may be slow, and the pairs may be
 suspended or in a resync. The host then reads its blocks back, and no operator helps.
 
 No disk is destroyed, so with the default no loss of a write is excused. If the write cache is on, a pair in sync must
-still survive the loss of one of its two caches.
+still survive the loss of one of its two caches, and a flush or turning the cache off protects the earlier writes.
 """
 
 import asyncio
@@ -14,9 +14,11 @@ from collections.abc import Awaitable, Callable
 from storage_model.pair.protection import Protection
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
+from storage_model.pair.timeouts import COMMIT_TIMEOUT_SECONDS
 from target.replication.replica import failover_state
 from target.replication.replica.replica import Replica
 from tests.campaigns.simulation.arrays import SimulatedArray
+from tests.campaigns.simulation.changes import switch_cache
 from tests.campaigns.simulation.features import DATA, Loss
 from tests.campaigns.simulation.invariants import Invariant
 from tests.campaigns.simulation.persistent_faults import Fault, Mode, Part, PersistentFaults
@@ -76,6 +78,10 @@ class LostCaches:
             slow.disk.device.flush_seconds = random.choice((0.3, 2.0))
             self._journal.fault("flushes slow", slow.name, slow.disk.device.flush_seconds)
         await self._write()
+        if self._features.switches_cache and random.random() < 0.7:
+            await self._switch_cache()
+        if self._features.may_cache and random.random() < 0.3:
+            await self._within(self._host.flush(), "the host cannot flush")
 
         is_redundant = self._is_in_sync() and loss in (Loss.FILE_SYSTEM, Loss.ONE_ARRAY)
         victims = await self._strike(loss)
@@ -129,6 +135,21 @@ class LostCaches:
         if self._random.random() < 0.5:
             await self._write()
         return survivor
+
+    async def _switch_cache(self) -> None:
+        """Switch the write cache, and return at the instant at which it is off, or when both arrays have reloaded."""
+        for device in (array.disk.device for array in self._sites.arrays):
+            device.flush_seconds = min(device.flush_seconds, COMMIT_TIMEOUT_SECONDS / 4)  # or no epoch could commit
+        self._host.may_be_cached = True
+        await self._within(switch_cache(self._sites), "the arrays do not accept the setting of the write cache")
+        if self._sites.arrays[0].has_write_cache:
+            await self._write()
+        else:
+            await self._within(_until(self._is_cache_off, 0.02), "the write cache stays on")
+            self._host.on_cache_off()
+
+    def _is_cache_off(self) -> bool:
+        return all(array.has_turned_cache_off for array in self._sites.arrays)
 
     async def _write(self) -> None:
         await self._within(self._host.write(self._random.randint(1, 8)), "the host cannot write")

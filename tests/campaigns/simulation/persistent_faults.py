@@ -190,6 +190,8 @@ class PersistentFaults:
         repair.callback(array.start)
         repair.callback(resume)
         match mode:
+            case Mode.DEAD if not self._sites.features.may_cache and self._random.random() < 0.25:
+                self._sites.kill_file_system(array)
             case Mode.DEAD:
                 self._sites.kill(array, power=self._random.random() < 0.5)
             case Mode.FAILING:

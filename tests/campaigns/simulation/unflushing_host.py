@@ -1,4 +1,4 @@
-"""A host that outlives both arrays, and sends neither a flush nor FUA. It checks by its reads that no write is lost.
+"""A host that outlives both arrays, sends no FUA, and flushes only on request. Its reads show any lost write.
 
 Each worker owns a few regions of one volume, and has at most one command in flight for a block. A block must therefore
 have the value of its last acknowledged write, or that of a later one that has failed.
@@ -7,7 +7,6 @@ have the value of its last acknowledged write, or that of a later one that has f
 import asyncio
 from collections.abc import Collection
 from dataclasses import dataclass, field
-from enum import Enum
 from functools import partial
 from itertools import count
 
@@ -23,9 +22,10 @@ from tests.campaigns.simulation.arrays import LUNS, PORTAL, REGIONS
 from tests.campaigns.simulation.clients import Client
 from tests.campaigns.simulation.disks import BLOCK, list_numbers, numbered
 from tests.campaigns.simulation.event_loop import Process
+from tests.campaigns.simulation.features import Command
 from tests.campaigns.simulation.invariants import Invariant
 from tests.campaigns.simulation.sites import SimulatedSites
-from tests.support.cdbs import read_cdb, write_cdb
+from tests.support.cdbs import SYNCHRONIZE_CACHE, read_cdb, write_cdb
 
 TUNNEL = "127.0.0.1"
 """The name of the host's machine, which the arrays see as its address. It is that of the near end of a tunnel."""
@@ -34,22 +34,6 @@ _WORKERS_PER_VOLUME = 2
 _WORKER_REGIONS = 3  # more than the longest write that never yields
 _WORKER_BLOCKS = _WORKER_REGIONS * REGION_BYTES // BLOCK
 _RETRY_SECONDS = 0.3
-
-
-class Command(Enum):
-    """A way to change blocks."""
-
-    WRITE = "WRITE"
-    BATCH = "batch of WRITEs"
-    LONG_WRITE = "long WRITE"
-    WRITE_AND_VERIFY = "WRITE AND VERIFY"
-    WRITE_SAME = "WRITE SAME"
-    WRITE_SAME_ZEROS = "WRITE SAME of zeros"
-    WRITE_SAME_UNMAP = "WRITE SAME with UNMAP"
-    UNMAP = "UNMAP"
-    COMPARE_AND_WRITE = "COMPARE AND WRITE"
-
-
 _ZEROING = Command.WRITE_SAME_ZEROS, Command.WRITE_SAME_UNMAP, Command.UNMAP
 
 
@@ -84,6 +68,12 @@ class _Worker:
     blocks: dict[int, _Block]
     paths: list[Client]
     """The sessions that reach the volume. The worker uses the first one."""
+    is_path_writable: bool = False
+    """Whether the last change on that path got GOOD. A flush at an active/passive S-VOL would cover nothing."""
+
+    def on_flushed(self) -> None:
+        for block in self.blocks.values():
+            block.overwritten.clear()
 
 
 class UnflushingHost:
@@ -94,7 +84,6 @@ class UnflushingHost:
         self._random = random = sites.random
         self._journal = sites.journal
         self._values = count(1)
-        self._commands = [Command.WRITE, *random.sample(tuple(Command), random.choice((1, 2, len(Command))))]
         self._process = Process("host", sites.network.machine(TUNNEL), sites.loop)
         self._tasks: list[asyncio.Task[None]] = []
         self._missing_changes = 0
@@ -136,11 +125,22 @@ class UnflushingHost:
         """Require from now on that all acknowledged writes are durable, also the earlier ones."""
         self.may_be_cached = False
         for worker in self._workers:
-            for block in worker.blocks.values():
-                block.overwritten.clear()
+            worker.on_flushed()
+
+    async def flush(self) -> None:
+        """Let each worker flush that has just written. It does so twice, because a second flush has nothing to do."""
+
+        async def flush(worker: _Worker) -> None:
+            for _ in range(2):
+                if await self._send(worker, worker.volume, SYNCHRONIZE_CACHE) is not None:
+                    worker.on_flushed()
+
+        await asyncio.gather(*self._tasks)
+        await asyncio.gather(*(self._process.start(flush(each)) for each in self._workers if each.is_path_writable))
 
     async def _verify(self, worker: _Worker) -> None:
         self._random.shuffle(worker.paths)
+        worker.is_path_writable = False
         cdb = read_cdb(min(worker.blocks), _WORKER_BLOCKS)
         while (outcome := await self._send(worker, worker.volume, cdb, read_bytes=_WORKER_BLOCKS * BLOCK)) is None:
             await self._change_path(worker)
@@ -157,13 +157,14 @@ class UnflushingHost:
     async def _work(self, worker: _Worker) -> None:
         random = self._random
         while not self._has_written.is_set():
-            command = random.choice(self._commands)
+            command = random.choice(self._sites.features.commands)
             if command is Command.LONG_WRITE:  # it yields only after a short command to another volume
                 neighbour = next(each for each in self._sites.features.volumes if each != worker.volume)
                 await self._send(worker, neighbour, read_cdb(0, 1), read_bytes=BLOCK)
 
             changes = [self._change(worker, command, lbas) for lbas in self._choose_ranges(worker, command)]
-            if not all(await asyncio.gather(*changes)):
+            worker.is_path_writable = all(await asyncio.gather(*changes))
+            if not worker.is_path_writable:
                 await self._change_path(worker)
             await asyncio.sleep(random.choice((0.0, 0.01)) * random.random())
 

@@ -71,7 +71,7 @@ async def test_peers_power_loss_adds_the_unflushed_regions_to_one_resync(pair: P
 
 async def test_checkpoint_during_a_tiebreak_keeps_the_regions_that_the_restarted_peer_has_lost() -> None:
     """The P-VOL is still in PAIR when the peer reconnects, which has lost its cache without a reboot."""
-    async with ActiveActive() as pair:
+    async with ActiveActive().enable_write_cache() as pair:
         await pair.mirror()
         assert await pair.a.write(PER_REGION, "mirrored")
         primary = pair.a.replica
