@@ -337,13 +337,15 @@ class DiskFills(Disaster):
 
 
 class ArrayRestarts(Disaster):
-    """berlin restarts while the host has unflushed writes, and no administrator takes over."""
+    """berlin restarts with unflushed writes in its write cache, and no administrator takes over."""
 
     name = "array-restarts"
     kinds = TWO_SITES
     outages = OUTAGES
 
     async def strike(self) -> None:
+        for volume in self.shop.volumes:
+            await self.shop.must(self.shop.berlin, f"volume set {volume.name} --write-cache on")
         await self.shop.work_without_flush()
         await self.simulated.stop_berlin(self.outage.stop)
         await self.start_berlin()
