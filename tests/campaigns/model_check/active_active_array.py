@@ -33,7 +33,6 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.campaigns.model_check.array_machine import ActiveActiveView, ArrayMachine, DiskImage, Output, View
 from tests.campaigns.model_check.array_ports import (
     BLOCK,
-    CachedNumber,
     FullLinkScheduler,
     NumberVolume,
     PlainNumber,
@@ -96,8 +95,6 @@ class Kind:
     """The configuration of the arrays in an active/active scope."""
 
     quorum: bool = False
-    cached: bool = False
-    """Whether the disk has a page cache."""
     plain: bool = False
     """Whether writes use the fast path."""
     marked: bool = False
@@ -144,8 +141,7 @@ class ActiveActiveArray(ArrayMachine):
         """Create the backing store that ``kind`` selects."""
         if self.kind.slow and self.site:
             return SlowNumber(image.content, self.pass_time)
-        kind = CachedNumber if self.kind.cached else PlainNumber if self.kind.plain else NumberVolume
-        return kind(image.content)
+        return PlainNumber(image.content) if self.kind.plain else super().volume(image)
 
     def load_pair_reservation(self, name: str) -> ReservationRecord:
         """Return the replicated reservation state, which only a quorum volume has."""

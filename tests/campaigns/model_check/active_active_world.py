@@ -5,7 +5,6 @@ witness after its array has timed out or crashed.
 """
 
 from collections.abc import Iterator
-from dataclasses import replace
 from typing import Any, NamedTuple
 
 from initiator_shim.named_commands import build_command
@@ -79,12 +78,12 @@ _WRITE_CDB = write_cdb(0)
 _COMPARE_CDB = build_command("COMPARE AND WRITE", blocks=1).cdb
 
 _IN_TURN = frozenset("deliver rest saved command answer timer arrive hear unheard heartbeat look exit".split())
-_FAULTS = frozenset("bad_saves cuts crashes restores darks pauses blinds forgets rewinds forgeries".split())
+_FAULTS = frozenset("bad_saves cuts crashes remounts restores darks pauses blinds forgets rewinds forgeries".split())
 _OF_RECORDS = "forgets", "forgeries"
 """The faults that change the records at the witness, and whose effects an array may not have seen yet."""
 _COMMANDS = frozenset("reserve write reset".split())
 _OF_HOSTS = frozenset("command answer timer reserve reset write read compare".split())
-_FROM_OUTSIDE = frozenset("crash restore dark arrive stray".split())
+_FROM_OUTSIDE = frozenset("crash remount restore dark arrive stray".split())
 """Events that can occur even while the array is paused."""
 _FORWARDED = FrameType.FORWARD, FrameType.FORWARD_WRITES
 _BLIND = (False, False), (False, True), (True, False)
@@ -108,7 +107,6 @@ class ActiveActiveWorld(World):
         budget = self.scope.budget
         kind = Kind(
             bool(budget.reserves),
-            cached=bool(budget.darks),
             plain=scope.plain,
             marked=self._marked,
             leased=bool(budget.pings),
@@ -397,8 +395,7 @@ class ActiveActiveWorld(World):
 
     def _dark(self, state: State, site: int, kept: int) -> State:
         state = self._hang_up(self._spend(state, "darks"), site, kept)
-        image = self.view(state, site).image
-        return self._start_again(state, site, replace(image, content=image.flushed, restart=Restart.LOST_POWER))
+        return self._start_again(state, site, self.view(state, site).image.drop_caches(Restart.LOST_POWER))
 
     def _start_again(self, state: State, site: int, image: DiskImage) -> State:
         state = self._put_in_line(self._wake(self._given_up(state, site), site), 1 - site, ())

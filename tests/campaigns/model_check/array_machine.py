@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from storage_model.nexus import ITNexus
+from storage_model.options.write_cache import CacheSetting
 from storage_model.pair.dirty_bitmap import PAGE_BYTES, DirtyBitmap
 from storage_model.pair.record import PairEpoch, PairRecord, PairSettings, Restart
 from storage_model.pair.replica_state import PairIdentity
@@ -24,6 +25,7 @@ from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_sense import SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from storage_model.volume import VolumeError
+from target.catalog.tuning import Tuning
 from target.replication.control.assembly import PairAssembly
 from target.replication.control.control import PairControl
 from target.replication.control.group import PairGroup
@@ -41,7 +43,7 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.scsi.unit.task_set import TaskSet
 from target.scsi.unit.unit_attention import UnitAttentions
 from target.snapshots.array_snapshots import ArraySnapshots
-from tests.campaigns.model_check.array_ports import BLOCK, LinkEnd, NoBackoff, NumberVolume
+from tests.campaigns.model_check.array_ports import BLOCK, CachedNumber, LinkEnd, NoBackoff, NumberVolume
 from tests.campaigns.model_check.fingerprint import Fingerprint
 from tests.campaigns.model_check.stepped_loop import TURNS_MAX, SteppedLoop
 from tests.support.snapshot_storage import FakeCatalog, Power
@@ -83,6 +85,8 @@ class DiskImage:
     """The encoded reservation record of an active/active quorum volume: the committed update, then any prepared one."""
     settings: PairSettings | None = None
     """The configuration of the first pair, if an operator has changed it."""
+    write_cache: CacheSetting = CacheSetting.OFF
+    """The configured write cache of all volumes, which is the same at both arrays."""
 
     @property
     def pairs(self) -> "tuple[DiskImage, ...]":
@@ -92,6 +96,11 @@ class DiskImage:
     @property
     def records(self) -> tuple[PairRecord, ...]:
         return tuple(each.record for each in self.pairs)
+
+    def drop_caches(self, restart: Restart) -> "DiskImage":
+        """Return the image without its unflushed writes, for a start that detects ``restart``."""
+        others = tuple(replace(each, content=each.flushed) for each in self.others)
+        return replace(self, content=self.flushed, others=others, restart=restart)
 
 
 class Output(NamedTuple):
@@ -222,12 +231,18 @@ async def _await_nothing(*arguments: object) -> None:
 
 
 class _FenceOnly(Detached):
-    """A ``ReplicaUnit`` that passes only the fence on to the real ``unit``."""
+    """A ``ReplicaUnit`` that shares only the fence and the settings with the real ``unit``."""
 
     def __init__(self, unit: ReplicaUnit) -> None:
         super().__init__()
         self._unit = unit
         self.losers_drained = unit.losers_drained
+
+    def get_tuning(self) -> Tuning:
+        return self._unit.get_tuning()
+
+    def is_cache_allowed(self) -> bool:
+        return self._unit.is_cache_allowed()
 
     def set_winner(self, initiator_name: str) -> None:
         self._unit.set_winner(initiator_name)
@@ -251,7 +266,9 @@ class _Member:
         bitmap = DirtyBitmap(BLOCK)
         if image.marked:
             bitmap.load(self.pages[0])
-        self.unit = LogicalUnit(lun, self.volume, UnitIdentity(str(lun + 1)))
+        self.unit = LogicalUnit(
+            lun, self.volume, UnitIdentity(str(lun + 1)), tuning=Tuning(write_cache=array.write_cache)
+        )
         self.control = assembly.create_pair(
             identity,
             self.volume,
@@ -314,6 +331,7 @@ class ArrayMachine:
         self._grouped = grouped
         self._recovers = recovers
         self._restart = image.restart
+        self.write_cache = image.write_cache
         self.records = dict(zip(PAIRS, image.records, strict=False))
         self.pending_save: tuple[dict[str, PairRecord], Future[None]] | None = None
         self.waiting: list[Future[None]] = []
@@ -399,7 +417,7 @@ class ArrayMachine:
 
     def volume(self, image: DiskImage) -> NumberVolume:
         """Create the backing store of a replica."""
-        return NumberVolume(image.content)
+        return NumberVolume(image.content) if image.flushed < 0 else CachedNumber(image.content, image.flushed)
 
     def identity(self, name: str, lun: int, fence: FenceLevel) -> PairIdentity:
         """Return the configured identity of a pair."""
@@ -477,6 +495,7 @@ class ArrayMachine:
                 active_active=member.replica.identity.is_active_active,
                 leased=member.replica.identity.uses_leases,
                 auto_failover=member.replica.identity.has_auto_failover,
+                write_cache=self.write_cache,
             )
             for name, member in self.members.items()
         }
@@ -638,7 +657,7 @@ class ArrayMachine:
         """Return the image that a crash would leave now, with or without the pending metadata write."""
         saving = self.pending_save[0] if with_pending and self.pending_save is not None else {}
         first, *others = (member.image((self.records | saving)[name]) for name, member in self.members.items())
-        return replace(first, others=tuple(others), noticed=self.noticed)
+        return replace(first, others=tuple(others), noticed=self.noticed, write_cache=self.write_cache)
 
     def digest(self) -> bytes:
         """Return the fingerprint of the array's state."""

@@ -187,11 +187,11 @@ class PlainNumber(NumberVolume):
 
 
 class CachedNumber(NumberVolume):
-    """A volume with a page cache: a power loss discards unflushed writes."""
+    """A volume with a page cache: a power loss or a remount discards unflushed writes."""
 
-    def __init__(self, content: int) -> None:
+    def __init__(self, content: int, flushed: int) -> None:
         super().__init__(content)
-        self.flushed = content
+        self.flushed = flushed
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         await super().write(offset_bytes, data)

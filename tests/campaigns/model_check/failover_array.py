@@ -23,7 +23,7 @@ class FailoverArray(OperatedArray):
         assert settings is not None
         self._settings = settings
         self._has_witness = scope.has_witness
-        kind = Kind(cached=bool(scope.budget.darks), grouped=scope.grouped, congested=scope.congested)
+        kind = Kind(grouped=scope.grouped, congested=scope.congested)
         super().__init__(site, image, hosts, kind)
         self.is_usable = self.is_usable_by_peer = scope.has_witness
 

@@ -209,6 +209,7 @@ class FailoverWorld(OperatedWorld):
         if len({record.committed.p_serial for record in view.records}) > 1:
             raise InvariantViolated(f"F6: the primaries of the group are at different sites for array {'AB'[site]}")
         if not after.beyond.is_forced:
+            after = self._accept_lost_cache(after)
             self._check_alone(after)
 
         old = self.view(state, site).records[0].committed
@@ -217,6 +218,18 @@ class FailoverWorld(OperatedWorld):
             after = self._change_owner(after, site, old, new)
         self._check_landing(state, after, site)
         return after
+
+    def _accept_lost_cache(self, state: State) -> State:
+        """Allow the older data of a remounted array that has won at the witness, because it did not reach its peer."""
+        site = self.scope.remounted
+        is_remounted = state.budget[BUDGET_INDEX["remounts"]] < self.scope.budget.remounts
+        if not (is_remounted and any(self.active_active_view(state, site).serves)):
+            return state
+
+        content = self.view(state, site).image.pairs[self.scope.written_lun].content
+        if content in state.possible or SERIALS[site] not in dict(state.beyond.names).values():
+            return state
+        return state._replace(possible=(*state.possible, content))
 
     def _check_alone(self, state: State) -> None:
         serves = [self.active_active_view(state, site).serves for site in (0, 1)]

@@ -3,7 +3,7 @@
 from functools import partial
 
 from storage_model.nexus import ITNexus
-from storage_model.pair.record import MIRRORED_STATES, PairEpoch, PairRecord
+from storage_model.pair.record import MIRRORED_STATES, PairEpoch, PairRecord, Restart
 from storage_model.pair.states import PairRole, PairState
 from tests.campaigns.model_check.array_machine import SERIALS, DiskImage, View, is_host
 from tests.campaigns.model_check.state import State
@@ -39,6 +39,7 @@ CHECKED = {
     "F7": "after a single fault or a planned stop, one array continues, and its hosts can renew or win",
     "F8": "after GOOD for a PREEMPT, no new write of the preempted node gets GOOD at either array",
     "F9": "after GOOD for a win, no write of another host lands at the winner's array, or gets GOOD, until a later win",
+    "R1": "after an unclean stop, a primary that has connected resumes without an operator",
     "S1": "at most one array of an active/active pair is standalone",
     "S2": "reads and writes of an active/active pair are linearizable",
     "S3": "after a single fault, one array of an active/active pair takes over",
@@ -139,6 +140,8 @@ class Checker:
                 )
             if one.state is not other.state:
                 raise InvariantViolated(f"rest: {one.state.name} at A, {other.state.name} at B")
+        if any(record.restart is Restart.UNCLEAN_STOP for record in (*a.records, *b.records)):
+            raise InvariantViolated("R1: the arrays are connected and quiescent, but the primary is still fenced")
         contents = a.content, b.content, a.image.content, b.image.content
         if a.records[0].state is PairState.PAIR and len({*contents}) > 1:
             raise InvariantViolated(

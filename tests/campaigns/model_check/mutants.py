@@ -37,6 +37,7 @@ from tests.campaigns.model_check.active_active_mutants import ACTIVE_ACTIVE
 from tests.campaigns.model_check.arming_mutants import ARMING
 from tests.campaigns.model_check.failover_mutants import FAILOVER
 from tests.campaigns.model_check.mutant import Mutant, Patches
+from tests.campaigns.model_check.restart_mutants import RESTART
 from tests.campaigns.model_check.scope import SCOPES
 from tests.campaigns.model_check.staleness_mutants import STALENESS
 
@@ -186,7 +187,7 @@ def _marks_are_not_merged() -> Patches:
 
 def _acknowledged_without_the_mirror() -> Patches:
     async def mirror(self: PrimaryVolume, batch: Any) -> None:
-        await self._write_local(batch, is_durable=False)
+        await self._write_local(batch)
 
     return [(PrimaryVolume, "_mirror", mirror)]
 
@@ -375,4 +376,4 @@ _ALL = (
         "I9",
     ),
 )
-MUTANTS = {mutant.name: mutant for mutant in (*_ALL, *ARMING, *STALENESS, *ACTIVE_ACTIVE, *FAILOVER)}
+MUTANTS = {mutant.name: mutant for mutant in (*_ALL, *ARMING, *STALENESS, *RESTART, *ACTIVE_ACTIVE, *FAILOVER)}

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
+from storage_model.options.write_cache import CacheSetting
 from storage_model.pair.record import Owner, PairEpoch, PairRecord, PairSettings
 from storage_model.pair.states import FenceLevel, PairState, Side
 from tests.campaigns.model_check.array_machine import GROUP, PAIRS, SERIALS, DiskImage, nexus_of
@@ -54,6 +55,8 @@ class Budget:
     """All writes to an array's state directory fail until it is repaired."""
     crashes: int = 0
     """An array crashes and restarts immediately."""
+    remounts: int = 0
+    """The array ``Scope.remounted`` crashes, and loses its unflushed writes without a reboot, while it is in sync."""
     restores: int = 0
     """An array is restored from a backup of its initial state."""
     losses: int = 0
@@ -174,6 +177,10 @@ class Scope:
     """Whether the second array may detect a link loss arbitrarily late."""
     has_reconnects: bool = False
     """Whether the search continues after a reconnection. Otherwise one run from each state covers the recovery."""
+    has_cache: bool = False
+    """Whether the write cache is on."""
+    remounted: int = 0
+    """The site whose file system can be mounted again. Its peer then has every acknowledged write."""
     written_lun: int = 0
     """The volume that gets the hosts' writes and persistent reservations."""
     hosts: tuple[int, ...] = field(init=False)
@@ -189,6 +196,10 @@ class Scope:
     @property
     def has_tiebreak(self) -> bool:
         return self.active_active or self.settings is not None
+
+    @property
+    def has_auto_resync(self) -> bool:
+        return self.recovers or self.has_challenges or self.has_tiebreak
 
     @property
     def stays_failover_ready(self) -> bool:
@@ -221,6 +232,8 @@ class Scope:
         if self.owner is not None:
             owner = Owner(SERIALS[self.sites[self.owner]], nexus_of(self.owner, self.sites[self.owner]))
         epoch = PairEpoch(FIRST_EPOCH, SERIALS[0], self.state, Side.P_VOL, self.fence, self.s_vol_writable, owner)
+        write_cache = CacheSetting.ON if self.has_cache else CacheSetting.OFF
+        epoch = replace(epoch, write_cache=write_cache)
         if self.active_active:
             epoch = replace(epoch, fence=FenceLevel.NEVER, arbiter="first")
         record = PairRecord(epoch, self.state, was_in_sync=self.state is PairState.PAIR)
@@ -235,8 +248,9 @@ class Scope:
                 replace(each, arbiter=f"first-{group}", settings=PairSettings(group))
                 for group, each in zip(groups, epochs, strict=False)
             ]
-        first, *others = (DiskImage(replace(record, committed=each)) for each in epochs)
-        return replace(first, others=tuple(others))
+        flushed = 0 if self.budget.darks or self.budget.remounts else -1
+        first, *others = (DiskImage(replace(record, committed=each), flushed=flushed) for each in epochs)
+        return replace(first, others=tuple(others), write_cache=write_cache)
 
 
 # Small scopes have no depth limit. The other depths give about 100,000 states each. A race between two
@@ -327,12 +341,19 @@ _BLINKS = (
     Scope("takeover-log", "the link breaks, an operator takes over at B, and the witness relays that", (0,),
           Budget(writes=1, cuts=1, takeovers=1, relays=2), fence=FenceLevel.NEVER, state=PairState.PAIR, recovers=True),
 )  # fmt: skip
+_CACHED_PAIR: dict[str, Any] = {"state": PairState.PAIR, "fence": FenceLevel.NEVER, "recovers": True, "has_cache": True}
 _LOSSES = (
     Scope("restored", "a host writes, and either array is restored from an earlier backup", (0,),
           Budget(writes=1, resyncs=1, swaps=1, cuts=1, restores=1), state=PairState.PAIR, recovers=True),
     Scope("lost-writes", "a disk loses a host's write, and its array may then crash", (0,),
           Budget(writes=1, splits=1, losses=1, crashes=1), fence=FenceLevel.NEVER,
-          state=PairState.PAIR, recovers=True),
+          state=PairState.PAIR, recovers=True, has_cache=True),
+    Scope("remount", "a host writes, the primary loses its cache without a reboot, and the link breaks", (0,),
+          Budget(writes=1, remounts=1, cuts=1), **_CACHED_PAIR),
+    Scope("remount-twice", "a host writes, and the primary loses its cache twice", (0,),
+          Budget(writes=1, remounts=2), **_CACHED_PAIR),
+    Scope("remount-secondary", "a host writes, the secondary loses its cache, and either array crashes", (0,),
+          Budget(writes=1, remounts=1, crashes=1), remounted=1, **_CACHED_PAIR),
 )  # fmt: skip
 _GROUPS = (
     Scope("group", "a suspended group is resynced and split as one, and the link breaks", (),
@@ -386,9 +407,13 @@ _ACTIVE_ACTIVE = (
     _active_active("active-active-crash", "a host at A writes, and an array crashes",
                Budget(writes=1, crashes=1), commands=("write at A",)),
     _active_active("active-active-power", "a host at A writes, and an array loses its power",
-               Budget(writes=1, darks=1), commands=("write at A",)),
+               Budget(writes=1, darks=1), commands=("write at A",), has_cache=True),
+    _active_active("active-active-durable", "without the write cache, a host at B writes, and an array loses its power",
+               Budget(writes=1, darks=1), commands=("write at B",)),
+    _active_active("active-active-remount", "without a witness, a host at B writes, and the primary loses its cache",
+               Budget(writes=1, remounts=1), commands=("write at B",), before="blind", has_cache=True),
     _active_active("active-active-clean", "a host at A writes, an array flushes, and an array loses its power",
-               Budget(writes=1, flushes=1, darks=1), commands=("write at A",)),
+               Budget(writes=1, flushes=1, darks=1), commands=("write at A",), has_cache=True),
     _active_active("active-active-owner", "a host at B reserves an active/active quorum volume, and the link breaks",
                Budget(reserves=1, cuts=1), commands=("reserve at B",)),
     _active_active("active-active-race", "hosts at both sites reserve concurrently",
@@ -585,7 +610,10 @@ _WITH_EACH_ARBITER = (
               pairs=2),
     _failover("swap-crash", "a host at B claims the disk, and an array crashes", _CRASH, _RESERVE_AT_B, prelude=()),
     _failover("crash", "the owner writes, and an array crashes", _CRASH, ("write", 0)),
-    _failover("power", "the owner writes, and an array loses its power", Budget(darks=1), ("write", 0)),
+    _failover("power", "the owner writes, and an array loses its power", Budget(darks=1), ("write", 0),
+              has_cache=True),
+    _failover("remount", "the owner writes to a group, and the primary loses its cache without a reboot",
+              Budget(remounts=1), ("write", 0), pairs=2, written_lun=1, has_cache=True, has_reconnects=True),
     _failover("stop", "either array of a group is stopped while the owner renews", Budget(stops=1), _RESERVE_AT_A,
               pairs=2),
     _failover("stop-claim", "either array is stopped while a host at B claims the disk", Budget(stops=1),

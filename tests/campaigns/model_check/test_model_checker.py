@@ -85,7 +85,9 @@ def test_active_active_io_during_link_loss_has_no_violation() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["renewal", "swap-primary", "stop-claim-primary", "forced", "loser-in-flight"])
+@pytest.mark.parametrize(
+    "name", ["renewal", "swap-primary", "stop-claim-primary", "forced", "loser-in-flight", "remount-primary"]
+)
 def test_small_scope_with_automatic_failover_is_explored_to_the_end(name: str) -> None:
     outcome = run_search(SCOPES[f"failover-{name}"], Limits(audits=2))
     assert outcome.violation is None, describe_outcome(outcome)
@@ -103,7 +105,7 @@ QUICK_MUTANTS = frozenset(
     "unsaved-promise loser-keeps-the-wwid forgery-counts retired-while-connected failover-by-halves "
     "witness-forgets arbitrates-before-tiebreak renewal-unconfirmed release-awaits-peer late-renewal-withdraws "
     "claim-moves-one-pair winner-needs-peer data-not-fenced loser-not-drained release-lifts-fence "
-    "takeover-lifts-fence handover-lifts-fence restart-lifts-fence".split()
+    "takeover-lifts-fence handover-lifts-fence restart-lifts-fence remount-overlooked-in-tiebreak".split()
 )
 """The mutants with a tiebreak that are caught quickly. ``scripts/verify explore --variants`` checks the others too."""
 

@@ -199,6 +199,8 @@ def describe_event(event: tuple[Any, ...], message: Any, sites: tuple[int, ...])
         case "crash":
             durable = " (after its metadata write)" if rest[1] else ""
             return f"array {_SITES[rest[0]]} crashes{durable} and restarts; {_still(rest[2])}"
+        case "remount":
+            return f"array {_SITES[rest[0]]} loses its page cache without a reboot, and restarts; {_still(rest[1])}"
         case "dark":
             return f"array {_SITES[rest[0]]} loses power and restarts; {_still(rest[1])}"
         case "restore":

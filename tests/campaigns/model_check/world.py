@@ -9,7 +9,8 @@ from dataclasses import replace
 from typing import Any
 
 from storage_model.nexus import ITNexus
-from storage_model.pair.states import PairRole
+from storage_model.pair.record import Restart
+from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.campaigns.model_check.array_machine import (
@@ -127,6 +128,8 @@ class World:
             if left[BUDGET_INDEX["crashes"]] and not view.noting_loss:
                 for durable in (False, True) if view.pending_save is not None else (False,):
                     yield from (("crash", site, durable, kept) for kept in self._kept(state, site))
+            if left[BUDGET_INDEX["remounts"]] and site == self.scope.remounted and _is_in_sync(view):
+                yield from (("remount", site, kept) for kept in self._kept(state, site))
             if left[BUDGET_INDEX["restores"]]:
                 yield from (("restore", site, kept) for kept in self._kept(state, site))
             if left[BUDGET_INDEX["losses"]]:
@@ -250,7 +253,14 @@ class World:
         if durable:
             assert view.pending_save is not None
             image = view.pending_save
-        return self._start_again(state, site, image)
+
+        # Only the automatic resync ends the doubt of an unclean stop. The other scopes explore the suspended pair.
+        restart = Restart.UNCLEAN_STOP if self.scope.has_auto_resync else Restart.RESTARTED
+        return self._start_again(state, site, replace(image, restart=restart))
+
+    def _remount(self, state: State, site: int, kept: int) -> State:
+        state = self._hang_up(self._spend(state, "remounts"), site, kept)
+        return self._start_again(state, site, self.view(state, site).image.drop_caches(Restart.UNCLEAN_STOP))
 
     def _restore(self, state: State, site: int, kept: int) -> State:
         state = self._hang_up(self._spend(state, "restores"), site, kept)
@@ -456,6 +466,12 @@ class World:
                 f"loser: host {number + 1} got RESERVATION CONFLICT but still holds the reservation"
             )
         return state
+
+
+def _is_in_sync(view: View) -> bool:
+    """Return True unless the array has a P-VOL that may be the only replica with a cached write."""
+    record = view.records[0]
+    return view.role is PairRole.S_VOL or record.state is PairState.PAIR or record.restart is Restart.UNCLEAN_STOP
 
 
 def _put(values: tuple[Any, ...], index: int, value: Any) -> Any:
