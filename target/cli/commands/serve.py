@@ -30,7 +30,7 @@ volume settings for --volume (a [[volumes]] section has equivalent keys):
   physical=SIZE    physical block size reported to hosts for alignment (default: the logical block size)
   thin | full      thin (default): allocate space on write and free it on UNMAP; full: allocate it at creation
   write-protected  serve the volume read-only; several arrays can then share the file
-  write-cache=X    on or off for all hosts (default: on only for loopback hosts, which lose power with the array)
+  write-cache=X    off (default): each write is durable when it completes; on: a power loss loses unflushed writes
   removable        allow hosts to eject and load the medium
   encrypted        encrypt the data with a key that SANITIZE can replace; a file's key is stored in PATH.key
   name=NAME        the volume's name (default: volume0, volume1, ...)
