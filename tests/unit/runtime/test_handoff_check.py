@@ -130,7 +130,7 @@ def test_disk_watchdog_fails_a_hung_write_without_handoff(disk: Disk, tmp_path: 
             failed.set()
 
         async with session(tmp_path / "v") as host:
-            volume = host.units[0].volume
+            volume = host.units[0].volume.backing
             assert isinstance(volume, FileVolume)
             watchdog = DiskWatchdog("data", SiteNames(), volume, lambda: True, fail, watched=True)
             watchdog.on_recovered = recovered.set
