@@ -1,4 +1,4 @@
-"""The wait of a command that may have turned a write cache off. [C]"""
+"""The wait of a command that may have turned a write cache off. [IO]"""
 
 from collections.abc import Iterable
 
