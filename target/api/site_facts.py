@@ -213,6 +213,8 @@ class VolumeFacts(Message, frozen=True, omit_defaults=True):
 
     Others appear only if they have a key or have won the quorum disk, or if the peer rejects their writes.
     """
+    has_failing_writes: bool = False
+    """True if the disk of a local volume has failed the latest write, without a loss of acknowledged ones."""
     read_failure: ReadFailure | None = None
     store_problem: str = ""
     """The reason why the store has not been reopened since its handle died, or "" if that handle works."""

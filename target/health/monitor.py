@@ -76,7 +76,9 @@ from target.runtime.background_tasks import BackgroundTasks
 from target.scsi.unit.logical_unit import GatewayRole, LogicalUnit
 from target.scsi.unit.lun_mask import NO_RULES, LunMask, Role
 from target.snapshots.array_snapshots import ArraySnapshots
+from target.volume import Volume
 from target.volumes.file_system import count_allocated_bytes
+from target.volumes.file_volume import FileVolume
 from target.volumes.overwrite_space import count_overwrite_bytes
 from target.volumes.store_access import StoreUnresponsive, access_store
 
@@ -116,6 +118,10 @@ _GATEWAY_SERVICES = {
     GatewayRole.STANDBY: (Service.STANDBY, ""),
     GatewayRole.OUT_OF_TOUCH: (Service.REFUSED, "the gateway cannot use the Ceph image"),
 }
+
+
+def _has_failing_writes(store: Volume | None) -> bool:
+    return isinstance(store, FileVolume) and store.unflushed.is_failing and not store.has_lost_writes
 
 
 def _observe_point(volume: ServedVolume) -> UnfinishedPoint | None:
@@ -573,6 +579,7 @@ class HealthMonitor:
             is_file_deleted=self._volumes.usage.is_file_deleted(name),
             store_problem=self._volumes.dead_stores.get_problem(name),
             writes=self._observe_writes(unit, at_peer.get(pair)),
+            has_failing_writes=not pair and _has_failing_writes(store),
             read_failure=None if volume is None else self._reads.failures.get(volume),
             foreign_write_at=None if volume is None else volume.foreign_write_at,
         )

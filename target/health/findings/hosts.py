@@ -11,12 +11,15 @@ from target.health.findings.volume_view import VolumeView
 
 
 def check_writes(view: VolumeView) -> Iterator[Finding]:
-    """Yield a finding for each host whose writes to the volume are all rejected, or do not complete."""
+    """Yield a finding for each host whose writes are all rejected or do not complete, and for a failing disk."""
     replicas = [(view.site, view.volume, view.peer, view.remote)]
     if view.remote is not None:
         replicas.append((view.peer, view.remote, view.site, view.volume))
 
     for site, volume, other_site, other_volume in replicas:
+        if volume.has_failing_writes and not volume.store_problem:  # a dead store has its own finding
+            cause = "the disk has failed the latest write, but has lost no acknowledged one"
+            yield view.report(Kind.HOST_CANNOT_WRITE, f"writes fail at {site}", cause, site=site)
         if volume.service is not Service.HELD:  # a failover has its own findings
             for name in volume.list_writers(WriteState.STALLED):
                 text = f"the writes of {name} take over {SLOW_WRITE_SECONDS:g} s at {site}"
