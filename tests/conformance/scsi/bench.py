@@ -3,8 +3,10 @@
 from dataclasses import dataclass, field
 
 from storage_model.nexus import ITNexus
+from storage_model.options.write_cache import CacheSetting
 from storage_model.standards.scsi_sense import SenseData, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
+from target.catalog.tuning import Tuning
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.task import ScsiTask, TaskOutcome
@@ -70,6 +72,11 @@ def make_bench(volume: FakeDisk | None = None, **options: object) -> Bench:
         server.nexus_established(nexus)
         lu.unit_attentions.take(nexus)
     return Bench(server, lu, volume)
+
+
+def make_cached_bench() -> Bench:
+    """Return a bench with the write cache on. By default every write has FUA, whatever its command."""
+    return make_bench(tuning=Tuning(write_cache=CacheSetting.ON))
 
 
 def stalled_disk(size_bytes: int = BLOCKS * BLOCK) -> FakeDisk:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.conformance.scsi.bench import Bench, make_bench, stalled_disk
+from tests.conformance.scsi.bench import Bench, make_bench, make_cached_bench, stalled_disk
 from tests.conformance.scsi.persistent_reserve import Reservations
 from tests.support.fake_disk import FakeDisk
 
@@ -20,6 +20,11 @@ def slow_bench(slow_volume: FakeDisk) -> Bench:
 @pytest.fixture
 def bench() -> Bench:
     return make_bench()
+
+
+@pytest.fixture
+def cached_bench() -> Bench:
+    return make_cached_bench()
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import pytest
 
 from storage_model.standards.scsi_sense import DESCRIPTOR_CURRENT
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.conformance.scsi.bench import make_bench
+from tests.conformance.scsi.bench import make_cached_bench
 
 SENSE_6_ALL = "1a 00 3f 00 ff 00"
 SENSE_6_CONTROL = "1a 08 0a 00 ff 00"
@@ -67,42 +67,45 @@ async def test_software_write_protect_rejects_writes_until_cleared(bench):
     await bench.good("2a 00 00000000 00 0001", b"x" * 512)
 
 
-async def test_write_cache_off_makes_writes_durable(bench):
-    await bench.good("2a 00 00000000 00 0001", b"x" * 512)
-    page = bytearray((await bench.good(SENSE_6_CACHING))[4:])
+async def test_write_cache_off_makes_writes_durable(cached_bench):
+    await cached_bench.good("2a 00 00000000 00 0001", b"x" * 512)
+    page = bytearray((await cached_bench.good(SENSE_6_CACHING))[4:])
     page[2] &= ~0x04
-    await bench.good(*select(bytes(page)))
-    await bench.good("2a 00 00000000 00 0001", b"x" * 512)
-    assert [(call.length_bytes, call.fua) for call in bench.volume.calls_of("write")] == [(512, False), (512, True)]
+    await cached_bench.good(*select(bytes(page)))
+    await cached_bench.good("2a 00 00000000 00 0001", b"x" * 512)
+    assert [(call.length_bytes, call.fua) for call in cached_bench.volume.calls_of("write")] == [
+        (512, False),
+        (512, True),
+    ]
 
 
-async def test_writes_stay_durable_until_the_host_that_saw_the_write_cache_off_logs_out(bench):
+async def test_writes_stay_durable_until_the_host_that_saw_the_write_cache_off_logs_out(cached_bench):
     async def is_write_durable():
-        await bench.good("2a 00 00000000 00 0001", b"x" * 512)
-        return bench.volume.calls_of("write")[-1].fua
+        await cached_bench.good("2a 00 00000000 00 0001", b"x" * 512)
+        return cached_bench.volume.calls_of("write")[-1].fua
 
-    on = (await bench.good(SENSE_6_CACHING))[4:]
-    await bench.good(*select(on[:2] + bytes([on[2] & ~0x04]) + on[3:]))
-    await bench.refused("00", nexus=bench.nexus_b)  # MODE PARAMETERS CHANGED
-    await bench.good(SENSE_6_CACHING, nexus=bench.nexus_b)
-    await bench.good(*select(on))
-    assert (await bench.good(SENSE_6_CACHING))[4:] == on and await is_write_durable()
-    await bench.server.nexus_lost(bench.nexus_b)
+    on = (await cached_bench.good(SENSE_6_CACHING))[4:]
+    await cached_bench.good(*select(on[:2] + bytes([on[2] & ~0x04]) + on[3:]))
+    await cached_bench.refused("00", nexus=cached_bench.nexus_b)  # MODE PARAMETERS CHANGED
+    await cached_bench.good(SENSE_6_CACHING, nexus=cached_bench.nexus_b)
+    await cached_bench.good(*select(on))
+    assert (await cached_bench.good(SENSE_6_CACHING))[4:] == on and await is_write_durable()
+    await cached_bench.server.nexus_lost(cached_bench.nexus_b)
     assert await is_write_durable()
-    bench.server.nexus_established(bench.nexus_b)
-    await bench.server.nexus_lost(bench.nexus_b, logged_out=True)
+    cached_bench.server.nexus_established(cached_bench.nexus_b)
+    await cached_bench.server.nexus_lost(cached_bench.nexus_b, logged_out=True)
     assert not await is_write_durable()
 
 
-async def test_writes_stay_durable_after_a_restart_for_the_host_that_saw_the_write_cache_off(bench):
-    on = (await bench.good(SENSE_6_CACHING))[4:]
-    await bench.good(*select(on[:2] + bytes([on[2] & ~0x04]) + on[3:]))
-    await bench.good(SENSE_6_CACHING)
-    host = bench.nexus_a.initiator_name
-    restarted = make_bench()
-    await restarted.server.nexus_lost(bench.nexus_a)
-    restarted.server.attachments.restore([(0, host, bench.server.attachments.get(0, host))])
-    restarted.server.nexus_established(bench.nexus_a)
+async def test_writes_stay_durable_after_a_restart_for_the_host_that_saw_the_write_cache_off(cached_bench):
+    on = (await cached_bench.good(SENSE_6_CACHING))[4:]
+    await cached_bench.good(*select(on[:2] + bytes([on[2] & ~0x04]) + on[3:]))
+    await cached_bench.good(SENSE_6_CACHING)
+    host = cached_bench.nexus_a.initiator_name
+    restarted = make_cached_bench()
+    await restarted.server.nexus_lost(cached_bench.nexus_a)
+    restarted.server.attachments.restore([(0, host, cached_bench.server.attachments.get(0, host))])
+    restarted.server.nexus_established(cached_bench.nexus_a)
     await restarted.refused("00")  # POWER ON
     assert (await restarted.good(SENSE_6_CACHING))[4:] == on
     await restarted.good("2a 00 00000000 00 0001", b"x" * 512)

@@ -36,11 +36,14 @@ async def test_protection_is_refused(bench, flags):
     assert (await bench.refused(orwrite(0, 1, flags), bytes(512))).asc_ascq == 0x2400
 
 
-async def test_fua_is_passed_to_the_volume(bench):
+async def test_fua_is_passed_to_the_volume(cached_bench):
     """SBC-3 5.6: with FUA the data is durable before the status is sent."""
-    await bench.good(orwrite(0, 1), bytes(512))
-    await bench.good(orwrite(0, 1, 0x08), bytes(512))
-    assert [(call.length_bytes, call.fua) for call in bench.volume.calls_of("write")] == [(512, False), (512, True)]
+    await cached_bench.good(orwrite(0, 1), bytes(512))
+    await cached_bench.good(orwrite(0, 1, 0x08), bytes(512))
+    assert [(call.length_bytes, call.fua) for call in cached_bench.volume.calls_of("write")] == [
+        (512, False),
+        (512, True),
+    ]
 
 
 async def test_short_data_out_is_applied_as_far_as_received(bench):

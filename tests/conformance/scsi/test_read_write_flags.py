@@ -24,18 +24,18 @@ async def test_read_with_fua_flushes_first(bench, code):
 
 
 @pytest.mark.parametrize("code", WRITES, ids=lambda code: code.name)
-async def test_write_with_fua_writes_through(bench, code):
+async def test_write_with_fua_writes_through(cached_bench, code):
     """SBC-3 table 86: the data must be on the medium before the status is sent."""
-    await bench.good(encode_block_cdb(code, 0, 1, FUA), bytes(512))
-    await bench.good(encode_block_cdb(code, 0, 1), bytes(512))
-    assert operations(bench) == ["write through", "write"]
+    await cached_bench.good(encode_block_cdb(code, 0, 1, FUA), bytes(512))
+    await cached_bench.good(encode_block_cdb(code, 0, 1), bytes(512))
+    assert operations(cached_bench) == ["write through", "write"]
 
 
 @pytest.mark.parametrize("code", VERIFIES, ids=lambda code: code.name)
-async def test_write_and_verify_always_writes_through(bench, code):
+async def test_write_and_verify_always_writes_through(cached_bench, code):
     """SBC-3 5.34: the command verifies the medium, not the cache."""
-    await bench.good(encode_block_cdb(code, 0, 1, 0x02), bytes(512))
-    assert operations(bench) == ["write through", "read"]
+    await cached_bench.good(encode_block_cdb(code, 0, 1, 0x02), bytes(512))
+    assert operations(cached_bench) == ["write through", "read"]
 
 
 @pytest.mark.parametrize("code", [*READS, *WRITES, *VERIFIES], ids=lambda code: code.name)

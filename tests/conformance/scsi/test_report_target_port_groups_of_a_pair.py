@@ -64,7 +64,7 @@ async def test_group_keeps_a_state_worse_than_the_pair_allows(paired, pair):
 
 async def test_only_local_groups_are_reported_without_a_pair(paired, pair):
     assert await states(paired) == {1: OPTIMIZED, 2: OPTIMIZED}
-    paired.lu.pair = None
+    paired.lu.set_volume(paired.volume)
     assert await states(paired) == {1: OPTIMIZED, 2: OPTIMIZED}
 
 

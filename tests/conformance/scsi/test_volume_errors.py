@@ -54,7 +54,8 @@ class _Pair(FakePair):
 
 
 async def test_pair_access_check_precedes_volume_access(bench):
-    bench.lu.pair = pair = _Pair()
+    pair = _Pair()
+    bench.lu.set_volume(bench.volume, pair)
     await bench.good(READ)
     await bench.good(WRITE, b"x" * 512)
     await bench.good("00")
@@ -71,7 +72,8 @@ async def test_pair_access_check_precedes_volume_access(bench):
 
 
 async def test_pair_is_notified_of_every_release(bench):
-    bench.lu.pair = pair = _Pair()
+    pair = _Pair()
+    bench.lu.set_volume(bench.volume, pair)
     await bench.good("16")
     await bench.good("17", nexus=bench.nexus_b)
     await bench.good("57")

@@ -84,7 +84,7 @@ async def test_wrong_data_out_length_is_rejected(bench, sent):
 async def test_volume_without_atomic_writes_does_not_advertise_them(bench):
     """SBC-4 6.6.4: MAXIMUM ATOMIC TRANSFER LENGTH is 0, and the command is unsupported."""
     bench.volume.has_atomic_writes = False
-    bench.lu.volume = bench.volume
+    bench.lu.set_volume(bench.volume)
     assert (await limits_of(bench)).maximum_atomic_transfer_length == 0
     sense = await bench.refused(write_atomic(0, 1), bytes(512))
     assert (sense.asc_ascq, sense.field_pointer) == (0x2000, 0)

@@ -42,9 +42,12 @@ async def test_write_and_verify_compares_only_the_received_bytes(bench):
     assert await bench.good(encode_block_cdb(Code.READ_10, 0, 2)) == b"b" * 700 + bytes(324)
 
 
-async def test_partial_block_write_honors_fua(bench):
-    await bench.good(encode_block_cdb(Code.WRITE_10, 0, 2, 0x08), b"b" * 700)
-    assert [(call.length_bytes, call.fua) for call in bench.volume.calls_of("write")] == [(512, True), (512, True)]
+async def test_partial_block_write_honors_fua(cached_bench):
+    await cached_bench.good(encode_block_cdb(Code.WRITE_10, 0, 2, 0x08), b"b" * 700)
+    assert [(call.length_bytes, call.fua) for call in cached_bench.volume.calls_of("write")] == [
+        (512, True),
+        (512, True),
+    ]
 
 
 async def test_partial_block_write_does_not_undo_a_concurrent_write(slow_bench, slow_volume):
