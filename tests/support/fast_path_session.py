@@ -14,10 +14,12 @@ import pytest
 
 from initiator_shim.named_commands import build_command
 from storage_model.nexus import ITNexus
+from storage_model.options.write_cache import CacheSetting
 from storage_model.standards.iscsi_pdu import DataInPdu, Pdu, ScsiCommandPdu, ScsiResponsePdu
 from storage_model.standards.iscsi_text import format_text
 from storage_model.standards.scsi_task import TaskAttribute
 from storage_model.volume import Buffer, MediumFailure, Writes
+from target.catalog.tuning import Tuning
 from target.iscsi.fast_path import FastPath
 from target.iscsi.fast_path_digests import DigestFastPath
 from target.iscsi.portal import IscsiPortal
@@ -35,7 +37,9 @@ SIZE = 1 << 20
 BLOCK = 512
 PAGE = 4096
 CONTENT = random.Random(1).randbytes(SIZE)
+_NEW_CONTENT = random.Random(2).randbytes(SIZE)
 OTHER = ITNexus("iqn.2026-11.org.example:other", bytes(6))
+each_cache_setting = pytest.mark.parametrize("cache", list(CacheSetting))
 
 
 class GeneralPathServer(DeviceServer):
@@ -89,12 +93,14 @@ async def session(
     server_class: type[DeviceServer] = DeviceServer,
     volume_class: type[FileVolume] = FileVolume,
     digests: tuple[bool, bool] = (False, False),
+    cache: CacheSetting | None = None,
 ) -> AsyncIterator[Host]:
     directory.mkdir()
     units = {}
     for lun in range(2):
         (directory / str(lun)).write_bytes(CONTENT)
-        units[lun] = LogicalUnit(lun, volume_class.open(directory / str(lun), SIZE), UnitIdentity(str(lun)))
+        volume = volume_class.open(directory / str(lun), SIZE)
+        units[lun] = LogicalUnit(lun, volume, UnitIdentity(str(lun)), tuning=Tuning(write_cache=cache))
     server = server_class(units)
     portal = IscsiPortal(TARGET, server)
     address = await portal.start("127.0.0.1:0")
@@ -133,17 +139,23 @@ def commands(host: Host, rng: random.Random) -> list[ScsiCommandPdu]:
     """Generate 120 commands, most of them eligible for the fast path.
 
     Writes that run in threads go to blocks that no other command writes, so their order does not matter.
+    Without the write cache, any write may wait for a flush. Reads then avoid the written blocks, and writes that
+    overlap have the same data.
     """
+    is_cached = host.units[0].is_cache_allowed
     once = iter(rng.sample(range(1024, 2048, 16), 40))
 
     def any_command() -> ScsiCommandPdu:
-        lba = rng.randrange(0, 1000, 8)
+        lba = rng.randrange(0, 1000 if is_cached else 400, 8)
         lun = rng.randrange(2)
         kind = rng.random()
         if kind < 0.4:
             return host.reads(lba + rng.choice((0, 0, 3)), rng.choice((1, 8, 8, 8, 16)), lun, rng.choice((0x28, 0x88)))
         if kind < 0.8:
             data = rng.randbytes(rng.choice((PAGE, PAGE, 3 * PAGE)))
+            if not is_cached:
+                lba += 512
+                data = _NEW_CONTENT[lba * BLOCK :][: len(data)]
             return host.writes(lba, data, lun, rng.choice((0x2A, 0x8A)))
         return rng.choice(
             (
@@ -212,7 +224,7 @@ class Disk:
         return wait_and_call
 
     def freeze(self, unit: LogicalUnit) -> None:
-        store = getattr(unit.volume, "backing", unit.volume)
+        store = getattr(unit.base_volume, "backing", unit.base_volume)
         assert isinstance(store, FileVolume)
         self.frozen_descriptor = store.file.descriptor
         self._thawed.clear()

@@ -10,6 +10,7 @@ import pytest
 
 from initiator_shim.named_commands import build_command
 from storage_model.nexus import ITNexus
+from storage_model.options.write_cache import CacheSetting
 from storage_model.standards.iscsi_pdu import (
     DataInPdu,
     RejectPdu,
@@ -32,6 +33,7 @@ from tests.support.fast_path_session import (
     GeneralPathServer,
     Host,
     MirroredVolume,
+    each_cache_setting,
     responses_by_itt,
     run_random_commands,
     session,
@@ -41,23 +43,27 @@ from tests.support.fast_path_session import (
 
 @pytest.fixture
 async def host(tmp_path: Path) -> AsyncIterator[Host]:
-    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
+    """A session whose LUs add no FUA, like those of a pair, whose replica chooses the writer."""
+    async with session(tmp_path / "v", volume_class=MirroredVolume, cache=CacheSetting.ON) as host:
         yield host
 
 
 def mirrored(host: Host, lun: int = 0, *, is_stalled: bool = False) -> MirroredVolume:
-    volume = host.units[lun].volume
+    volume = host.units[lun].base_volume
     assert isinstance(volume, MirroredVolume)
     volume.is_stalled = is_stalled
     return volume
 
 
+@each_cache_setting
 @pytest.mark.parametrize("seed", range(12))
-async def test_responses_and_volume_contents_match_the_general_path(seed: int, tmp_path: Path) -> None:
+async def test_responses_and_volume_contents_match_the_general_path(
+    seed: int, cache: CacheSetting, tmp_path: Path
+) -> None:
     outcomes = []
     for server_class in (DeviceServer, GeneralPathServer):
         rng = random.Random(seed)
-        async with session(tmp_path / server_class.__name__, server_class, MirroredVolume) as host:
+        async with session(tmp_path / server_class.__name__, server_class, MirroredVolume, cache=cache) as host:
             answers = await run_random_commands(host, rng, random.Random(f"{seed} {server_class}"))
             assert not len(host.units[0].tasks) and not len(host.units[1].tasks)
         outcomes.append((answers, [(tmp_path / server_class.__name__ / name).read_bytes() for name in "01"]))
@@ -84,6 +90,13 @@ async def test_adjacent_writes_are_batched_and_complete_when_the_peer_acknowledg
     volume.complete()
     assert set(responses_by_itt(await host.receive_many(8))) == {pdu.itt for pdu in writes}
     assert not len(host.units[0].tasks)
+
+
+async def test_adjacent_writes_form_one_fua_batch_by_default(tmp_path: Path) -> None:
+    async with session(tmp_path / "v", volume_class=MirroredVolume) as host:
+        host.send(*(host.writes(number * 8, bytes(PAGE)) for number in range(8)))
+        assert len(responses_by_itt(await host.receive_many(8))) == 8
+        assert mirrored(host).batches == [("FUA", 8 * PAGE)]
 
 
 def management(host: Host, function: TaskFunction, itt: int = 0xFFFFFFFF) -> TaskManagementRequestPdu:
@@ -222,7 +235,7 @@ async def test_pending_write_stays_in_task_set_after_session_ends(host: Host, ha
 
 @pytest.mark.parametrize("digests", [(False, False), (True, True)])
 async def test_interleaved_commands_form_one_batch_per_kind(digests: tuple[bool, bool], tmp_path: Path) -> None:
-    async with session(tmp_path / "v", volume_class=MirroredVolume, digests=digests) as host:
+    async with session(tmp_path / "v", volume_class=MirroredVolume, digests=digests, cache=CacheSetting.ON) as host:
         volume = mirrored(host, is_stalled=True)
         volume.slow = {lba * BLOCK for lba in (16, 116, 216)}
         cached = []

@@ -13,6 +13,7 @@ import pytest
 import target.iscsi.portal as portal_module
 import target.iscsi.transport as serving_module
 from initiator_shim.named_commands import build_command
+from storage_model.options.write_cache import CacheSetting
 from storage_model.standards.iscsi_pdu import (
     DataInPdu,
     Opcode,
@@ -41,6 +42,7 @@ from tests.support.fast_path_session import (
     Disk,
     GeneralPathServer,
     Host,
+    each_cache_setting,
     record_batch_sizes,
     responses_by_itt,
     run_on_array_loop,
@@ -51,12 +53,15 @@ from tests.support.fast_path_session import (
 from tests.support.iscsi_driver import TARGET
 
 
+@each_cache_setting
 @pytest.mark.parametrize("seed", range(12))
-async def test_responses_and_volume_contents_match_the_general_path(seed: int, tmp_path: Path) -> None:
+async def test_responses_and_volume_contents_match_the_general_path(
+    seed: int, cache: CacheSetting, tmp_path: Path
+) -> None:
     outcomes = []
     for server_class in (DeviceServer, GeneralPathServer):
         rng = random.Random(seed)
-        async with session(tmp_path / server_class.__name__, server_class) as host:
+        async with session(tmp_path / server_class.__name__, server_class, cache=cache) as host:
             answers = await run_random_commands(host, rng, random.Random(f"{seed} {server_class}"))
         outcomes.append((answers, [(tmp_path / server_class.__name__ / name).read_bytes() for name in "01"]))
     (fast, contents), (general, general_contents) = outcomes
@@ -68,12 +73,17 @@ def reserve(unit: LogicalUnit) -> None:
     unit.reservation.reserve(OTHER)
 
 
+def disable_cache(unit: LogicalUnit) -> None:
+    unit.has_host_without_flushes = True
+    unit.apply_mode_pages()
+
+
 STATES: dict[str, Callable[[LogicalUnit], object]] = {
     "ordinary": lambda unit: None,
     "unit attention": lambda unit: unit.unit_attentions.establish(AscAscq.CAPACITY_DATA_HAS_CHANGED),
     "reserved by another": reserve,
     "write-protected": lambda unit: setattr(unit, "is_write_protected", True),
-    "no write cache": lambda unit: setattr(unit, "is_write_through", True),
+    "no write cache": disable_cache,
     "stopped": lambda unit: setattr(unit, "is_started", False),
     "no medium": lambda unit: setattr(unit, "is_loaded", False),
     "closed": lambda unit: unit.tasks.close(),
@@ -81,11 +91,14 @@ STATES: dict[str, Callable[[LogicalUnit], object]] = {
 }
 
 
+@each_cache_setting
 @pytest.mark.parametrize("state", STATES)
-async def test_responses_match_the_general_path_in_every_lu_state(state: str, tmp_path: Path) -> None:
+async def test_responses_match_the_general_path_in_every_lu_state(
+    state: str, cache: CacheSetting, tmp_path: Path
+) -> None:
     answers = []
     for server_class in (DeviceServer, GeneralPathServer):
-        async with session(tmp_path / server_class.__name__, server_class) as host:
+        async with session(tmp_path / server_class.__name__, server_class, cache=cache) as host:
             STATES[state](host.units[0])
             host.send(  # reads avoid the written blocks, where old and new data are both valid
                 host.writes(0, bytes(PAGE)),
@@ -114,9 +127,12 @@ SERVERS = pytest.mark.parametrize("server_class", [DeviceServer, GeneralPathServ
 
 
 @SERVERS
-def test_stalled_disk_blocks_only_its_own_writes(server_class: type[DeviceServer], disk: Disk, tmp_path: Path) -> None:
+@each_cache_setting
+def test_stalled_disk_blocks_only_its_own_writes(
+    server_class: type[DeviceServer], cache: CacheSetting, disk: Disk, tmp_path: Path
+) -> None:
     async def test() -> None:
-        async with session(tmp_path / "v", server_class) as host:
+        async with session(tmp_path / "v", server_class, cache=cache) as host:
             disk.freeze(host.units[0])
             batch = [host.writes(number * 8, bytes((number,)) * PAGE, lun=number % 2) for number in range(8)]
             host.send(*batch)
@@ -128,8 +144,10 @@ def test_stalled_disk_blocks_only_its_own_writes(server_class: type[DeviceServer
             disk.thaw()
             late = responses_by_itt(await host.receive_many(4))
             assert set(late) == {pdu.itt for pdu in batch[::2]} and not len(host.units[0].tasks)
-            host.send(host.writes(0, b"after" + bytes(PAGE - 5)), host.reads(0, 56))
-            answer = (await host.receive_many(2))[1]
+            host.send(host.writes(0, b"after" + bytes(PAGE - 5)))
+            await host.receive()
+            host.send(host.reads(0, 56))
+            answer = await host.receive()
             assert isinstance(answer, DataInPdu) and answer.data[:5] == b"after"
             assert [answer.data[number * PAGE] for number in (2, 4, 6)] == [2, 4, 6]
 
@@ -222,14 +240,17 @@ def test_reads_and_writes_count_as_host_load(server_class: type[DeviceServer], t
 
 
 @SERVERS
-def test_stalled_writes_are_counted_once(server_class: type[DeviceServer], disk: Disk, tmp_path: Path) -> None:
+@each_cache_setting
+def test_stalled_writes_are_counted_once(
+    server_class: type[DeviceServer], cache: CacheSetting, disk: Disk, tmp_path: Path
+) -> None:
     async def test() -> None:
-        async with session(tmp_path / "v", server_class) as host:
+        async with session(tmp_path / "v", server_class, cache=cache) as host:
             unit = host.units[0]
             disk.freeze(unit)
             host.send(host.writes(0, bytes(PAGE)), host.writes(8, bytes(PAGE)), host.reads(0, lun=1))
             await host.receive_many(1)
-            counters = *unit.io_stats.hosts.values(), unit.volume.io_counters
+            counters = *unit.io_stats.hosts.values(), unit.base_volume.io_counters
             assert (counters[0].writes.waiting or unit.tasks.list_timings()) and counters[1].writes.waiting
             disk.thaw()
             await host.receive_many(2)
@@ -241,11 +262,12 @@ def test_stalled_writes_are_counted_once(server_class: type[DeviceServer], disk:
 
 
 @SERVERS
+@each_cache_setting
 def test_lu_reset_completes_only_after_stalled_writes_finish(
-    server_class: type[DeviceServer], disk: Disk, tmp_path: Path
+    server_class: type[DeviceServer], cache: CacheSetting, disk: Disk, tmp_path: Path
 ) -> None:
     async def test() -> None:
-        async with session(tmp_path / "v", server_class) as host:
+        async with session(tmp_path / "v", server_class, cache=cache) as host:
             disk.freeze(host.units[0])
             host.send(host.writes(0, bytes(PAGE)), host.writes(8, bytes(PAGE)))
             await wait_until(lambda: len(host.units[0].tasks) == 2, what="both writes in flight")
@@ -264,11 +286,12 @@ def test_lu_reset_completes_only_after_stalled_writes_finish(
 
 
 @SERVERS
+@each_cache_setting
 def test_stalled_ordered_write_does_not_block_other_lus(
-    server_class: type[DeviceServer], disk: Disk, tmp_path: Path
+    server_class: type[DeviceServer], cache: CacheSetting, disk: Disk, tmp_path: Path
 ) -> None:
     async def test() -> None:
-        async with session(tmp_path / "v", server_class) as host:
+        async with session(tmp_path / "v", server_class, cache=cache) as host:
             disk.freeze(host.units[0])
             ordered = replace(host.writes(0, bytes(PAGE)), attribute=TaskAttribute.ORDERED)
             host.send(host.writes(8, bytes(PAGE)), ordered, host.reads(0, lun=1))
@@ -280,11 +303,12 @@ def test_stalled_ordered_write_does_not_block_other_lus(
 
 
 @SERVERS
+@each_cache_setting
 def test_stalled_write_that_fails_does_not_deadlock_with_compare_and_write(
-    server_class: type[DeviceServer], disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    server_class: type[DeviceServer], cache: CacheSetting, disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def test() -> None:
-        async with session(tmp_path / "v", server_class) as host:
+        async with session(tmp_path / "v", server_class, cache=cache) as host:
             disk.freeze(host.units[0])
             stalling = os.pwrite
             monkeypatch.setattr(os, "pwrite", lambda *arguments: stalling(*arguments) - 1)  # a short write
@@ -300,11 +324,12 @@ def test_stalled_write_that_fails_does_not_deadlock_with_compare_and_write(
 
 
 @SERVERS
+@each_cache_setting
 def test_stalled_write_of_a_partial_block_does_not_deadlock(
-    server_class: type[DeviceServer], disk: Disk, tmp_path: Path
+    server_class: type[DeviceServer], cache: CacheSetting, disk: Disk, tmp_path: Path
 ) -> None:
     async def test() -> None:
-        async with session(tmp_path / "v", server_class) as host:
+        async with session(tmp_path / "v", server_class, cache=cache) as host:
             disk.freeze(host.units[0])
             host.send(host.command(transfer(0x2A, 0, 16), bytes(PAGE + 100)))
             await wait_until(lambda: len(host.units[0].tasks) == 1, what="the write stalls")
@@ -314,8 +339,9 @@ def test_stalled_write_of_a_partial_block_does_not_deadlock(
     run_on_array_loop(test)
 
 
+@each_cache_setting
 def test_reads_before_a_stalled_write_complete_despite_a_full_socket(
-    disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cache: CacheSetting, disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The write must also be in the task set, so that a reset would wait for it."""
     made = PortalConnection.connection_made
@@ -327,7 +353,7 @@ def test_reads_before_a_stalled_write_complete_despite_a_full_socket(
     monkeypatch.setattr(PortalConnection, "connection_made", with_a_small_buffer)
 
     async def test() -> None:
-        async with session(tmp_path / "v") as host:
+        async with session(tmp_path / "v", cache=cache) as host:
             disk.freeze(host.units[0])
             reads = [host.reads(0, 112, lun=1) for _ in range(17)]
             host.send(*reads, host.writes(0, bytes(PAGE)))
@@ -340,11 +366,12 @@ def test_reads_before_a_stalled_write_complete_despite_a_full_socket(
 
 
 @pytest.mark.parametrize("digests", [(False, False), (True, True)])
+@each_cache_setting
 def test_deferred_commands_before_a_stalled_write_complete(
-    digests: tuple[bool, bool], disk: Disk, tmp_path: Path
+    digests: tuple[bool, bool], cache: CacheSetting, disk: Disk, tmp_path: Path
 ) -> None:
     async def test() -> None:
-        async with session(tmp_path / "v", digests=digests) as host:
+        async with session(tmp_path / "v", digests=digests, cache=cache) as host:
             disk.freeze(host.units[0])
             before = [host.writes(0, bytes(PAGE), lun=1, options=0x08), host.reads(8, lun=1)]
             before += [host.command(transfer(0x35, 0, 0), lun=1), host.reads(24, lun=1)]
@@ -363,7 +390,7 @@ def test_deferred_commands_before_a_stalled_write_complete(
 
 def test_write_that_completes_after_a_flush_counts_as_unflushed(disk: Disk, tmp_path: Path) -> None:
     async def test() -> None:
-        async with session(tmp_path / "v") as host:
+        async with session(tmp_path / "v", cache=CacheSetting.ON) as host:
             volume = host.units[0].volume
             assert isinstance(volume, FileVolume)
             await volume.flush()
@@ -396,8 +423,8 @@ async def test_duplicate_task_tag_in_a_batch_gets_a_response_or_reject(tmp_path:
     async with session(tmp_path / "v") as host:
         first = host.writes(0, bytes(PAGE))
         host.send(first, replace(host.writes(8, bytes(PAGE)), itt=first.itt))
-        assert isinstance(await host.receive(), ScsiResponsePdu)
-        assert (await host.receive()).opcode in (Opcode.REJECT, Opcode.SCSI_RESPONSE)
+        opcodes = {pdu.opcode for pdu in await host.receive_many(2)}  # a Reject does not wait for the first's flush
+        assert Opcode.SCSI_RESPONSE in opcodes and opcodes <= {Opcode.REJECT, Opcode.SCSI_RESPONSE}
 
 
 def test_busy_polling_for_a_sole_sender_does_not_starve_other_sessions(
@@ -479,14 +506,15 @@ class HalfCachedVolume(FileVolume):
 
 
 @pytest.mark.parametrize("digests", [(False, False), (True, True)])
+@each_cache_setting
 @pytest.mark.parametrize("seed", range(4))
 async def test_responses_match_the_general_path_with_cache_misses(
-    seed: int, digests: tuple[bool, bool], tmp_path: Path
+    seed: int, digests: tuple[bool, bool], cache: CacheSetting, tmp_path: Path
 ) -> None:
     outcomes = []
     for server_class in (DeviceServer, GeneralPathServer):
         rng = random.Random(seed)
-        async with session(tmp_path / server_class.__name__, server_class, HalfCachedVolume, digests) as host:
+        async with session(tmp_path / server_class.__name__, server_class, HalfCachedVolume, digests, cache) as host:
             outcomes.append(await run_random_commands(host, rng, random.Random(f"{seed} {server_class}")))
     assert [itt for itt in outcomes[1] if outcomes[0][itt] != outcomes[1][itt]] == []
 

@@ -52,7 +52,7 @@ class Nexuses:
     ) -> TaskFunctionResponse:
         return TaskFunctionResponse.COMPLETE
 
-    def nexus_established(self, nexus: ITNexus, mask: LunMask | None = None, *, is_remote: bool = False) -> None:
+    def nexus_established(self, nexus: ITNexus, mask: LunMask | None = None) -> None:
         assert nexus not in self.here
         self.here.add(nexus)
 

@@ -78,8 +78,8 @@ class FakeScsiPort:
         await asyncio.sleep(0)
         self.waiting.clear()
 
-    def nexus_established(self, nexus: ITNexus, mask: LunMask | None = None, *, is_remote: bool = False) -> None:
-        self.log.append(f"established {nexus.isid[-1]}{', remote' if is_remote else ''}")
+    def nexus_established(self, nexus: ITNexus, mask: LunMask | None = None) -> None:
+        self.log.append(f"established {nexus.isid[-1]}")
 
     def set_lun_mask(self, nexus: ITNexus, mask: LunMask | None) -> None:
         raise AssertionError("no access rules here")
@@ -128,25 +128,6 @@ async def test_fast_command_overtakes_a_waiting_command(connect: Connect, scsi: 
     scsi.waiting[1][1].set_result(None)
     slow = await client.receive()
     assert isinstance(slow, DataInPdu) and slow.itt == 1 and slow.status_present
-
-
-@pytest.mark.parametrize(
-    ("host", "is_remote"),
-    [("127.0.0.2", False), ("::1", False), ("::ffff:127.0.0.1", False), ("192.0.2.7", True), ("fe80::1%eth0", True)],
-)
-async def test_initiator_is_remote_unless_it_has_a_loopback_address(
-    connect: Connect, scsi: FakeScsiPort, monkeypatch: pytest.MonkeyPatch, host: str, is_remote: bool
-) -> None:
-    identify = PortalConnection._identify
-
-    def identify_as_host(self, transport):
-        identity = identify(self, transport)
-        self.host = host
-        return identity
-
-    monkeypatch.setattr(PortalConnection, "_identify", identify_as_host)
-    await (await connect()).login()
-    assert scsi.log == ["established 1, remote" if is_remote else "established 1"]
 
 
 async def test_logout_loses_the_nexus_before_it_is_answered(connect: Connect, scsi: FakeScsiPort) -> None:

@@ -7,7 +7,9 @@ from pathlib import Path
 import pytest
 
 from storage_model.nexus import ITNexus
+from storage_model.options.write_cache import CacheSetting
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute
+from target.catalog.tuning import Tuning
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.task import ScsiTask, TaskOutcome, TaskResult
@@ -36,7 +38,8 @@ async def volume(tmp_path: Path, writes_on_loop: None, cached_disk: None) -> Asy
 
 @pytest.fixture
 async def server(volume: FileVolume) -> DeviceServer:
-    server = DeviceServer({0: LogicalUnit(0, volume, UnitIdentity("0"))})
+    """A device server with the write cache on, because only a cached write can complete synchronously."""
+    server = DeviceServer({0: LogicalUnit(0, volume, UnitIdentity("0"), tuning=Tuning(write_cache=CacheSetting.ON))})
     server.nexus_established(NEXUS)
     while (await server.execute(ScsiTask(NEXUS, 0, 1, TEST_UNIT_READY))).status is not ScsiStatus.GOOD:
         pass  # clear the power-on unit attention
@@ -105,6 +108,6 @@ async def test_full_task_set_rejects_even_a_cached_read(server: DeviceServer) ->
 
 async def test_read_goes_to_the_new_volume_after_a_replacement(server: DeviceServer) -> None:
     lu = server.logical_units[0]
-    lu.volume = MemoryVolume(1 << 20)
+    lu.set_volume(MemoryVolume(1 << 20))
     begun = server.begin(ScsiTask(NEXUS, 0, 1, read(), data_in_length=4096))
     assert not isinstance(begun, TaskOutcome) and bytes((await begun).data_in) == bytes(4096)

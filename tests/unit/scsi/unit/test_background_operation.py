@@ -103,7 +103,7 @@ class Pair(FakePair):
 @pytest.mark.parametrize("cdb", ["48 02", "04"])
 async def test_sanitize_and_format_are_rejected_on_a_replica(unit: SanitizeBench, role: PairRole, cdb: str) -> None:
     """Whether the peer's replica would also be erased would depend on the state of the link."""
-    unit.lu.pair = Pair(role)  # type: ignore[assignment]
+    unit.lu.set_volume(unit.lu.base_volume, Pair(role))
     assert str(await unit.bench.refused(cdb)) == "5h 20h/00h"
     assert unit.lu.operation is None and await unit.content() == b"k" * SIZE
 
@@ -111,13 +111,13 @@ async def test_sanitize_and_format_are_rejected_on_a_replica(unit: SanitizeBench
 @pytest.mark.parametrize("cdb", ["48 02", "04"])
 async def test_sanitize_and_format_are_rejected_while_a_pair_is_being_created(unit: SanitizeBench, cdb: str) -> None:
     """The volume must not change after the array has prepared the new epoch."""
-    unit.lu.pair = Pair(PairRole.SMPL, is_change_pending=True)  # type: ignore[assignment]
+    unit.lu.set_volume(unit.lu.base_volume, Pair(PairRole.SMPL, is_change_pending=True))
     assert str(await unit.bench.refused(cdb)) == "2h 80h/13h"
     assert unit.lu.operation is None and await unit.content() == b"k" * SIZE
 
 
 async def test_sanitize_is_accepted_in_smpl(unit: SanitizeBench) -> None:
-    unit.lu.pair = Pair(PairRole.SMPL)  # type: ignore[assignment]
+    unit.lu.set_volume(unit.lu.base_volume, Pair(PairRole.SMPL))
     await unit.bench.good("48 02")
 
 
@@ -182,7 +182,7 @@ async def test_operation_is_not_resumed_on_a_volume_that_is_now_a_replica() -> N
         unfinished = MediumOperation(EraseMethod.OVERWRITE, SIZE, b"x")
         await store.save_operation(VOLUME_ID, unfinished)
         unit = await SanitizeBench().fill()
-        unit.lu.pair = Pair(PairRole.S_VOL)  # type: ignore[assignment]
+        unit.lu.set_volume(unit.lu.base_volume, Pair(PairRole.S_VOL))
         operations = SanitizeStore(store, 1 << 30)
         operations.attach(unit.lu, "data", VOLUME_ID, "data.img")
         operations.resume(unit.lu)
