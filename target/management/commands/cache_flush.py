@@ -6,7 +6,7 @@ from target.management.execution.context import Context, Wait
 
 
 async def wait_for_cache_flushes(context: Context, names: Iterable[str]) -> None:
-    """Wait until this site's disks have the writes that the volumes ``names`` cached before their cache was off."""
+    """Wait until the disks in sync have the writes that the volumes ``names`` cached before their cache was off."""
     wait = Wait(context)
     for name in names:
         while (volume := context.array.volumes.get(name)) is not None and volume.is_flushing_cache:

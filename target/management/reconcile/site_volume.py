@@ -222,7 +222,7 @@ class SiteVolume:
 
     @property
     def is_flushing_cache(self) -> bool:
-        """True until the local disk has the writes from before the write cache was turned off."""
+        """True until the disks in sync have the writes from before the write cache was turned off."""
         served = self._array.volumes.get(self.name)
         return served is not None and served.is_flushing_cache
 

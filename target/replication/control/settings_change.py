@@ -24,6 +24,7 @@ import logging
 from asyncio import Task, create_task, shield
 from collections.abc import Awaitable, Callable
 
+from storage_model.options.write_cache import CacheSetting
 from storage_model.pair.record import PairRefused, PairSettings
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
@@ -80,6 +81,13 @@ class SettingsChange:
         can_change = replica.state is PairState.PAIR and self._pair.agreed_write_cache is not None
         return can_change and replica.record.committed.write_cache is not self._pair.configured_write_cache
 
+    @property
+    def is_turning_cache_off(self) -> bool:
+        """True until the commit that turns the write cache off has flushed both disks, unless it cannot start."""
+        is_on = self._replica.record.committed.write_cache is CacheSetting.ON
+        is_due = is_on and self._pair.agreed_write_cache is CacheSetting.OFF
+        return is_due and self._has_peer_same_settings() and self._can_commit()
+
     def can_enter(self, group: str) -> bool:
         """Return False if a move to ``group`` would now leave a pair with automatic failover without an arbiter."""
         replica = self._replica
@@ -112,12 +120,14 @@ class SettingsChange:
     def _is_commit_due(self) -> bool:
         """Return True at the leader if both arrays are configured with the same settings, which are not in force."""
         replica = self._replica
-        peer = self._pair.handshake.peer_pair
-        is_agreed = peer is not None and peer.settings == replica.identity.settings
         is_in_force = replica.settings == replica.identity.settings and (
             replica.role is PairRole.SMPL or replica.record.committed.write_cache is self._pair.agreed_write_cache
         )
-        return is_agreed and replica.is_leader and not is_in_force
+        return self._has_peer_same_settings() and replica.is_leader and not is_in_force
+
+    def _has_peer_same_settings(self) -> bool:
+        peer = self._pair.handshake.peer_pair
+        return peer is not None and peer.settings == self._replica.identity.settings
 
     def _can_commit(self) -> bool:
         """Return True if the state of the pair allows the commit. A resync image ties the pair to its group."""
