@@ -16,7 +16,7 @@ ROUND_TRIP_SECONDS = 0.002
 
 
 class Volume(StrEnum):
-    """A volume under test. The pairs have TLS and a witness.
+    """A volume under test. The pairs have TLS and a witness. Only those named "cached" have the write cache on.
 
     A cluster's volume is in the group of a quorum disk, as ``pacemaker.md`` recommends. The others are active/active.
     """
@@ -29,6 +29,7 @@ class Volume(StrEnum):
     CLUSTER = "cluster"
     CLUSTER_WITHOUT_SHIM = "cluster, without the shim"
     P_VOL = "primary"
+    CACHED_P_VOL = "primary, cached"
     S_VOL = "secondary"
     DISTANT_P_VOL = "primary, 2 ms link"
     DISTANT_S_VOL = "secondary, 2 ms link"
@@ -171,7 +172,7 @@ CHECK_ROWS = (
     # Regression: each write of less than a page goes to a thread.
     Row(Run(Volume.UNREPLICATED, replace(_WRITE, length=512)), Run(Volume.UNREPLICATED, _WRITE), 0.45),
     # Regression: random writes to a large volume wait for the write-intent log, as would a reference on the pair.
-    _versus_tgt(Volume.P_VOL, _WIDE_WRITE, 0.16),
+    _versus_tgt(Volume.CACHED_P_VOL, _WIDE_WRITE, 0.16),
     # Regression: a write at the secondary takes two round trips.
     Row(Run(Volume.DISTANT_S_VOL, _LONE_WRITE), Run(Volume.DISTANT_P_VOL, _LONE_WRITE), 0.7),
     Row(

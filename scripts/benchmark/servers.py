@@ -124,7 +124,7 @@ class Servers:
                 images = create_sparse(image), create_sparse(image.with_stem("copy"))
                 return {volume: await enter(replicating_qemu(directory, *images))}
             case Volume.UNREPLICATED | Volume.DURABLE:
-                cache = ",write-cache=off" if volume is Volume.DURABLE else ""
+                cache = ",write-cache=on" if volume is Volume.UNREPLICATED else ""
                 options = "--portal=127.0.0.1:0", f"--volume={VOLUME_BYTES},file={image}{cache}"
                 array = await enter(running(build.select(ArrayProgram(directory, *options, name="array"))))
                 return {volume: array.urls[0]}
@@ -133,14 +133,20 @@ class Servers:
             case Volume.P_VOL | Volume.S_VOL:
                 pair = await self._start_pair(build)
                 return {Volume.P_VOL: pair.berlin_url, Volume.S_VOL: pair.paris_url}
+            case Volume.CACHED_P_VOL:
+                return {volume: (await self._start_pair(build, is_cached=True)).berlin_url}
             case Volume.DISTANT_P_VOL | Volume.DISTANT_S_VOL:
                 pair = await self._start_pair(build, DISTANT)
                 return {Volume.DISTANT_P_VOL: pair.berlin_url, Volume.DISTANT_S_VOL: pair.paris_url}
 
-    async def _start_pair(self, build: Build, hardware: Hardware = LOOPBACK) -> SharedVolume:
+    async def _start_pair(
+        self, build: Build, hardware: Hardware = LOOPBACK, *, is_cached: bool = False
+    ) -> SharedVolume:
         """Start two sites with one active/active volume, and return it."""
         sites = await self._start_sites(build, hardware)
         volume = await sites.add_volume("data", VOLUME_BYTES)
+        if is_cached:
+            await sites.berlin.manage("volume set", name=volume.name, tuning={"write_cache": "on"})
         await self._note_replicas(sites)
         return volume
 
