@@ -164,7 +164,7 @@ class ReadBatches:
         elif replica.current.withheld and any(starmap(replica.current.is_withheld, batch.extents)):
             self._decline(batch)  # the peer has reported a mismatch ahead of its confirmation
         else:
-            batch.done(cast(list[Buffer], batch.results))
+            batch.done(batch.results)  # type: ignore[arg-type]  # a cast would be one more call
 
     def _retry(self, batch: _Batch) -> None:
         self._tasks.add(create_task(self._read_on_general_path(batch)))

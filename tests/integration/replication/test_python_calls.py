@@ -21,6 +21,7 @@ from storage_model.process.loop_thread import LoopThread
 from storage_model.standards.iscsi_pdu import DataInPdu, NopInPdu, NopOutPdu, Pdu, ScsiCommandPdu, ScsiResponsePdu
 from storage_model.standards.iscsi_stream import encode_pdu
 from storage_model.standards.scsi_task import ScsiStatus
+from target.api.commands.volumes import VolumeAddRequest
 from target.emulator.control import testbed as control
 from target.runtime import loop_handoff
 from target.testing import array, sites
@@ -48,9 +49,13 @@ _FLUSH = ScsiCommandPdu(cdb=SYNCHRONIZE_CACHE.ljust(16, b"\0"))
 class ProfiledPair(sites.ActiveActivePair):
     """An active/active pair with TLS. ``calls`` lists the Python functions that the event loops of both arrays call."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, write_cache: str) -> None:
         self.calls: list[str] = []
+        self.write_cache = write_cache
         super().__init__(directory)
+
+    def _add_volume(self, request: VolumeAddRequest) -> None:
+        super()._add_volume(replace(request, tuning={"write_cache": self.write_cache}))
 
     def start_counting(self) -> None:
         def count(frame: FrameType, event: str, _: object) -> None:
@@ -61,14 +66,14 @@ class ProfiledPair(sites.ActiveActivePair):
             site.thread.call(partial(sys.setprofile, count))
 
 
-@pytest.fixture(scope="module")
-def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProfiledPair]:
+@pytest.fixture(scope="module", params=["off", "on"], ids=["durable", "cached"])
+def pair(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProfiledPair]:
     with pytest.MonkeyPatch.context() as patch:
         # As in the daemon, but without busy polling, and without a handoff when another thread holds the GIL.
         patch.setattr(array, "LoopThread", partial(LoopThread, new_event_loop=loop_handoff.HandoffLoop))
         patch.setattr(array, "Testbed", lambda records, trace: control.Testbed(records=False, trace=trace))
         patch.setattr(loop_handoff, "HANDOFF_AFTER_SECONDS", 1.0)
-        with closing(ProfiledPair(tmp_path_factory.mktemp("sites"))) as pair:
+        with closing(ProfiledPair(tmp_path_factory.mktemp("sites"), request.param)) as pair:
             pair.start_counting()
             yield pair
 
@@ -97,16 +102,16 @@ async def execute(host: RawInitiator, commands: list[ScsiCommandPdu]) -> list[Pd
 
 
 @pytest.mark.parametrize(
-    ("site", "steps", "limit"),
+    ("site", "steps", "limits"),
     [
-        pytest.param("a", [_WRITES], 12, id="write at the P-VOL"),
-        pytest.param("b", [_WRITES], 18, id="write at the S-VOL"),
-        pytest.param("a", [_READS], 10, id="read at the P-VOL"),
-        pytest.param("a", [_WRITES[:1], [_FLUSH]], 415, id="write and flush at depth 1"),
+        pytest.param("a", [_WRITES], {"off": 14, "on": 12}, id="write at the P-VOL"),
+        pytest.param("b", [_WRITES], {"off": 22, "on": 18}, id="write at the S-VOL"),
+        pytest.param("a", [_READS], {"off": 10, "on": 10}, id="read at the P-VOL"),
+        pytest.param("a", [_WRITES[:1], [_FLUSH]], {"off": 415, "on": 440}, id="write and flush at depth 1"),
     ],
 )
 async def test_operation_stays_within_its_limit(
-    pair: ProfiledPair, site: str, steps: list[list[ScsiCommandPdu]], limit: int
+    pair: ProfiledPair, site: str, steps: list[list[ScsiCommandPdu]], limits: dict[str, int]
 ) -> None:
     url = parse_unit_url(getattr(pair, site).url, "")
     async with RawInitiator.connection(url.address) as host:
@@ -124,4 +129,4 @@ async def test_operation_stays_within_its_limit(
     calls = Counter({name: sorted(each[name] for each in samples)[SAMPLES // 6] for name in set(chain(*samples))})
     per_operation = calls.total() / len(steps[0])
     print(per_operation, "calls:", +calls)
-    assert per_operation <= limit
+    assert per_operation <= limits[pair.write_cache]
