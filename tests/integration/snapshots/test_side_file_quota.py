@@ -16,8 +16,6 @@ from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.file_store import SideFileDirectory
 from target.snapshots.interfaces import SnapshotLost
 from target.snapshots.side_file import SideFile, side_file_bytes
-from target.volumes.file_volume import FileVolume
-from target.volumes.flush_predictor import MIN_CONFIDENCE
 from target.volumes.memory_volume import MemoryVolume
 from tests.support.snapshot_storage import FakeCatalog, Power, block, make_bench
 
@@ -107,18 +105,3 @@ async def test_copy_fails_if_the_flush_of_another_has_lost_its_data(store: SideF
     assert 0 not in reloaded and 1 in reloaded
     assert await reloaded.read(1) == OLD[:REGION_BYTES]
     await file.close()
-
-
-async def test_side_file_is_never_flushed_early(store: SideFileDirectory) -> None:
-    """Such a flush can outlast its copy, and its failure would then cost the data of the next copy."""
-    file = await store.create(1, REGION_BYTES)
-    for _ in range(MIN_CONFIDENCE):
-        await file.write(0, block(1))
-        await file.flush()
-
-    with OVER_QUOTA as fdatasync:
-        await file.write(0, block(2))
-        await asyncio.sleep(0)  # an early flush would start in this iteration
-        assert isinstance(file, FileVolume)
-        await asyncio.to_thread(file.close_now)  # it waits for the threads
-    assert not fdatasync.called

@@ -49,6 +49,7 @@ WRITES: dict[str, Write] = {
     "atomic": lambda volume: volume.write_atomic(0, NEW),
 }
 each_write = pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
+each_cache_setting = pytest.mark.parametrize("cache", ["off", "on"])
 
 
 @pytest.fixture(autouse=True)
@@ -75,23 +76,26 @@ def full_file_system(directory: Path) -> Iterator[None]:
 
 
 @each_write
-def test_old_data_is_copied_first(tmp_path: Path, write: Write) -> None:
+@each_cache_setting
+def test_old_data_is_copied_first(tmp_path: Path, write: Write, cache: str) -> None:
     async def main(_: object) -> None:
-        async with running(tmp_path) as array:
+        async with running(tmp_path, f'{FILE}write_cache = "{cache}"\n') as array:
             volume: Any = array.units[0].volume
             await volume.write(0, OLD)
             number = await array.snapshots.create(["v"], "v", "s")
             await write(volume)
             assert (await volume.read(0, len(NEW)), await read_snapshot(array, number)) == (NEW, OLD)
-            assert volume.write_now([(4096, NEW)]) and not volume.write_now([(4096, NEW), (SIZE_BYTES - 4096, NEW)])
+            assert volume.write_now([(4096, NEW)]) == (cache == "on")
+            assert not volume.write_now([(4096, NEW), (SIZE_BYTES - 4096, NEW)])
 
     handoff_loop.run(main)
 
 
 @each_write
-def test_resync_image_yields_its_space_to_a_write(tmp_path: Path, write: Write) -> None:
+@each_cache_setting
+def test_resync_image_yields_its_space_to_a_write(tmp_path: Path, write: Write, cache: str) -> None:
     async def main(_: object) -> None:
-        async with running(tmp_path, FILE + OTHER) as array:
+        async with running(tmp_path, f'{FILE}write_cache = "{cache}"\n{OTHER}') as array:
             await array.snapshots.create(["other"], "other", "image", SnapshotKind.RESYNC)
             with full_file_system(tmp_path):
                 await write(array.units[0].volume)

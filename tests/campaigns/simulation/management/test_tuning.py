@@ -112,19 +112,29 @@ async def write_cache_decides_whether_a_lone_copy_writes_through(world: World) -
             await fill(world, name, data)
         return any(call.kwargs.get("fua") for call in write.call_args_list)
 
-    assert not await is_durable("solo", NEW_DATA)  # the host is on this machine
+    assert await is_durable("solo", GOOD_DATA)
+    assert "write cache on" in await world.must("volume set solo --write-cache on")
+    assert not await is_durable("solo", NEW_DATA)
     assert "write cache off" in await world.must("volume set solo --write-cache off")
     assert await is_durable("solo", BAD_DATA)
 
     await world.must("pair split log")
     assert await is_durable("log", NEW_DATA)
     await world.must("volume set log --write-cache on", "paris")
+    assert await is_durable("log", GOOD_DATA)  # only a pair in sync can commit the setting
+    await world.must("pair resync log")
+    await world.must("pair wait log")
+    await asyncio.sleep(SETTLE_SECONDS)
+    await world.must("pair split log")
     assert not await is_durable("log", BAD_DATA)
 
     await world.sites["berlin"].stop()
     await world.sites["berlin"].start_and_wait()
     await asyncio.sleep(SETTLE_SECONDS)
     assert await is_durable("solo", NEW_DATA) and not await is_durable("log", NEW_DATA)
+
+    await world.must("volume set log --write-cache off", "paris")
+    assert await is_durable("log", GOOD_DATA)
 
 
 async def wrong_tuning_is_refused(world: World) -> None:
