@@ -28,11 +28,16 @@ APPLICATION_ID = 0x70766F6C
 _REBUILD = f"start with an empty state directory, and {RECREATE_HINT}"
 
 
+def find_format(state_dir: Path) -> int:
+    """Return the result of :func:`read_format` for a directory. Changes nothing; raises UserError like that."""
+    with suppress(sqlite3.Error, OSError), _open_read_only(state_dir) as database:  # the start reports these
+        return read_format(database, state_dir / METADATA_FILE)
+    return STATE_CHAIN.latest
+
+
 def is_current(state_dir: Path) -> bool:
     """Return False if the directory needs a conversion. Changes nothing; raises UserError if none is possible."""
-    with suppress(sqlite3.Error, OSError), _open_read_only(state_dir) as database:  # the start reports these
-        return read_format(database, state_dir / METADATA_FILE) == STATE_CHAIN.latest
-    return True
+    return find_format(state_dir) == STATE_CHAIN.latest
 
 
 def check_is_current(state_dir: Path) -> None:

@@ -31,6 +31,7 @@ from tests.upgrade.formats import NUMBERS, describe_formats, find_changes
 from tests.upgrade.frozen import (
     ACTIVE_ACTIVE,
     ACTIVE_PASSIVE,
+    CACHED,
     CHAP,
     CHAP_HOST,
     CHAP_SECRET,
@@ -89,6 +90,7 @@ async def _populate(sites: UpgradeSites) -> Expected:
         f"volume add aa {VOLUME_BYTES} --lun {ACTIVE_ACTIVE} --active-active",
         f"volume add ap {VOLUME_BYTES} --lun {ACTIVE_PASSIVE} --active-passive",
         f"volume add quorum 1M --lun {QUORUM} --quorum",
+        f"volume add cached 1M --lun {CACHED} --active-passive --write-cache on",
         f"host add {node.iqn} --volume aa ap --no-chap",
         f"host add {CHAP_HOST} --volume ap --chap-user {CHAP.user} --chap-secret-file {secret}",
     ):

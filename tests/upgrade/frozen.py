@@ -39,6 +39,8 @@ QUORUM = 2
 """The LUNs of the volumes ``aa``, ``ap`` and, since state format 8, ``quorum``."""
 LOCAL = 3
 """The LUN of the volume ``local`` at berlin, which only the releases with drop-ins have."""
+CACHED = 4
+"""The LUN of the volume ``cached``, since state format 11. Its epoch has the write cache on."""
 CHAP_HOST = "iqn.2026-11.org.example:backup"
 CHAP_SECRET = "test-only-chap-secret"
 CHAP = ChapCredentials("backup", Secret(CHAP_SECRET.encode()))

@@ -12,7 +12,7 @@ from storage_model.pair.states import PairRole
 from storage_model.process.version import PREVIOUS_RELEASE, VERSION
 from storage_model.protocol.hello_frames import VERSIONS
 from target.api.health_report import Level
-from target.state.stored_format import is_current
+from target.state.stored_format import find_format
 from target.testing.harness.processes import ROOT
 from target.testing.harness.waiting import wait_until
 from tests.support.backups import read_all
@@ -22,6 +22,7 @@ from tests.support.managed_sites import ManagedSite
 from tests.upgrade.frozen import (
     ACTIVE_ACTIVE,
     ACTIVE_PASSIVE,
+    CACHED,
     CHAP,
     CHAP_HOST,
     PREVIOUS_VERSION,
@@ -44,8 +45,9 @@ async def check_state_is_served(sites: UpgradeSites, expected: Expected) -> None
     """Start the installation, and check its data, WWIDs, reservation, hosts and snapshot."""
     berlin, paris = sites.both
     before = read_files(sites.directory)
+    has_cached_volume = find_format(berlin.state) >= 11
     for site in sites.both:
-        is_earlier = not is_current(site.state)
+        is_earlier = find_format(site.state) < 10
         advised = re.findall(r"pairvol (pair split .*)", await sites.check_configuration(site))
         assert advised == ["pair split ap --readable"] * is_earlier
     assert read_files(sites.directory) == before
@@ -66,6 +68,10 @@ async def check_state_is_served(sites: UpgradeSites, expected: Expected) -> None
     await sites.make_primary(paris)
     for lun, view in expected.volumes["paris"].items():
         assert await sites.observe(paris, lun) == view
+    for site in sites.both:
+        assert (await site.status(ACTIVE_ACTIVE)).is_writing_through
+    if has_cached_volume:
+        assert not (await berlin.status(CACHED)).is_writing_through
 
     chap = replace(CHAP, user=expected.chap_user)
     session = await IscsiSession.connect(*paris.address, paris.iqn, CHAP_HOST, chap=chap)
@@ -156,11 +162,11 @@ async def check_rolling_upgrade(
                 assert {name: text.rpartition(" ")[2] for name, text in starts.items()} == versions
             status = await site.manage("status", verbose=True)
             assert status["array"]["link_round_trips"]["count"]
-            assert {each["disk"] is None for each in status["peer_array"]["units"]} == {site is first}
+            assert {each["disk"] is None for each in status["peer_array"]["units"]} == {False}
             await until_written()
             await active_active.verify(site)
             await active_passive.verify(other)
-            if site is first:  # the previous release must not get the field of a readable split
+            if site is first:  # each version reads the epochs of a split and a resync
                 await sites.run(site, "cci pairsplit ap")
                 await sites.run(site, "pair resync ap --wait")
             await sites.run(site, f"volume add new-{site.site} 1M --active-active")
@@ -202,7 +208,7 @@ async def check_mixed_takeover(sites: UpgradeSites, previous_code: Path, upgrade
         await writer.verify(survivor)
         status = await survivor.status(ACTIVE_ACTIVE)
         assert status.role is PairRole.P_VOL
-        assert status.is_writing_through == (survivor is upgraded)
+        assert status.is_writing_through
 
         await primary.start()
         await sites.until_healthy()

@@ -29,7 +29,13 @@ STEPS = {
     "vault": "add a step to VAULT_RECORDS in target/migrations/vault_records.py",
     "api": "raise API_VERSION in target/api/protocol.py, and keep serving the previous paths",
 }
-HANDLED_CHANGES: dict[str, str] = {}
+HANDLED_CHANGES = {
+    **dict.fromkeys(
+        ("link FlushFlag.NONE", "link FlushFlag.EARLY", "link FlushFlag.CANCEL"),
+        "either flag now causes a plain flush, which suffices because each write of 0.7.0 is durable by itself",
+    ),
+    "state VolumeConfig.default_write_cache": "it came from the environment, and was never a key of a file",
+}
 """The declarations that no longer accept all data of the previous release, and the reason why that is safe."""
 
 

@@ -21,8 +21,8 @@ def _step_to(number: int) -> Callable[[StateConversion], None]:
 
 
 STATE_CHAIN = Chain[StateConversion](
-    latest=10,
-    steps={old: _step_to(new) for old, new in pairwise((0, 1, 2, 4, 7, 8, 9, 10))},
+    latest=11,
+    steps={old: _step_to(new) for old, new in pairwise((0, 1, 2, 4, 7, 8, 9, 10, 11))},
 )
 
 
