@@ -25,22 +25,24 @@ _FLOCK = struct.Struct("hhqqi0q")  # struct flock: type, whence, start, length, 
 def lock_against_qemu(descriptor: int, path: Path, *, read_only: bool) -> None:
     """Keep QEMU and its tools from changing a store until it is closed, if its file system has such locks. Blocks.
 
-    They can still read a ``read_only`` store. For any other, raises UserError if one of them is writing it.
+    They can still read a ``read_only`` store. Raises UserError if one of them is changing the store, or forbids the
+    use that the array makes of it, as a virtual machine does for its backing file.
     """
     if read_file_system_type(descriptor) in _SMB_MAGICS:
         return
 
     used = (_READ,) if read_only else (_READ, _WRITE)
+    denied = _WRITE, _RESIZE
     with suppress(OSError):
         # Lock first and test afterwards, as QEMU does, so that two programs cannot both miss each other.
-        for byte in (*(_USES + each for each in used), _DENIES + _WRITE, _DENIES + _RESIZE):
+        for byte in (*(_USES + each for each in used), *(_DENIES + each for each in denied)):
             fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, byte, 1, 0))
 
-        if not read_only and _has_other_holder(descriptor, _USES + _WRITE):
-            raise UserError(
-                f"volume file {path}: another program has it open for writing",
-                fix=format_command("stop that program; fuser -v {} names it", path),
-            )
+        fix = format_command("stop that program; fuser -v {} names it", path)
+        if any(_has_other_holder(descriptor, _USES + each) for each in denied):
+            raise UserError(f"volume file {path}: another program has it open for writing", fix=fix)
+        if any(_has_other_holder(descriptor, _DENIES + each) for each in used):
+            raise UserError(f"volume file {path}: another program has locked it, as QEMU does a backing file", fix=fix)
 
 
 def _has_other_holder(descriptor: int, byte: int) -> bool:

@@ -6,6 +6,7 @@ import subprocess
 import pytest
 
 from storage_model.errors import UserError
+from target.testing.harness.waiting import wait_until
 from target.volumes import file_opening
 from target.volumes.file_volume import FileVolume
 
@@ -52,9 +53,25 @@ async def test_file_is_refused_only_while_qemu_writes_it(tmp_path, qemu_img, req
     command = [require_tool("qemu-io"), "-fraw", *([] if is_writer else ["-r"]), path]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as qemu:
         assert qemu.stdout.read(8) == b"qemu-io>"
-        await FileVolume.open(path, read_only=True).close()
-        if is_writer:
-            with pytest.raises(UserError, match="another program has it open for writing"):
+        for read_only in False, True:
+            if is_writer:
+                with pytest.raises(UserError, match="another program has it open for writing"):
+                    FileVolume.open(path, read_only=read_only)
+            else:
+                await FileVolume.open(path, read_only=read_only).close()
+
+
+async def test_backing_file_of_a_running_qemu_is_served_only_write_protected(tmp_path, qemu_img, require_tool):
+    path = tmp_path / "disk"
+    path.write_bytes(DATA * 16)  # several requests, because the rate limit admits the first at once
+    assert qemu_img("create -f qcow2 -b disk -F raw overlay").returncode == 0
+    command = [require_tool("qemu-img"), "convert", "-m", "1", "-r", "1k", "overlay", "copy"]  # it takes minutes
+    with subprocess.Popen(command, cwd=tmp_path) as qemu:
+        try:
+            await wait_until((tmp_path / "copy").exists, what="the start of qemu-img")
+            with pytest.raises(UserError, match="another program has locked it"):
                 FileVolume.open(path)
-        else:
-            await FileVolume.open(path).close()
+            await FileVolume.open(path, read_only=True).close()
+        finally:
+            qemu.kill()
+    await FileVolume.open(path).close()
