@@ -1,6 +1,7 @@
 """The Secret type, which keeps its value out of logs, and validation of secrets and their files."""
 
 import base64
+import codecs
 import hmac
 import re
 import struct
@@ -9,14 +10,12 @@ from dataclasses import dataclass, field
 
 from storage_model.errors import UserError
 from storage_model.options.text import decode_text
-from storage_model.quoting import escape_controls
 from storage_model.shell import format_command
 
 MIN_SECRET_BYTES = 12
 """96 bits. A shorter CHAP secret is too weak without IPsec (RFC 7143 §9.2.1)."""
 MAX_SECRET_BYTES = 255
-_UTF_8_MARK = b"\xef\xbb\xbf"
-_UTF_16_MARKS = b"\xff\xfe", b"\xfe\xff"
+_BYTE_ORDER_MARKS = codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE
 
 # The extended attribute system.posix_acl_access (linux/posix_acl_xattr.h): a version, then tag, permissions and ID.
 _ACL_HEADER = struct.pack("<I", 2)
@@ -69,22 +68,24 @@ class SecretSource:
         return f"{self.key_label}{self.separator}{self.file if self.variable is None else self.variable}"
 
 
-def decode_secret_file(data: bytes) -> bytes:
-    """Return a secret file's content in UTF-8 if it is text with a byte order mark, and otherwise unchanged.
+def decode_secret_file(data: bytes, where: str) -> bytes:
+    """Return a secret file's content in UTF-8 if it has a byte order mark, and otherwise unchanged.
 
-    A binary secret can start like such a mark, but then has control characters or, since most pairs of bytes are a
-    character in UTF-16, unprintable ones or none of ASCII. A typed secret or its line ending has one.
+    Raises UserError, prefixed with ``where``, if the content is not in the encoding that the mark names.
     """
     try:
-        text = decode_text(data)
+        return decode_text(data).encode() if data.startswith(_BYTE_ORDER_MARKS) else data
     except UnicodeDecodeError:
-        return data
-    typed = re.sub("[\t\n]", "", text)
-    if data.startswith(_UTF_8_MARK):
-        is_text = escape_controls(typed) == typed
-    else:
-        is_text = data.startswith(_UTF_16_MARKS) and typed.isprintable() and any(map(str.isascii, text))
-    return text.encode() if is_text else data
+        problem = f"{where}: starts with a byte order mark, but is not text in that encoding"
+        raise UserError(problem, fix="save the secret as UTF-8, or choose another one") from None
+
+
+def trim_token(data: bytes, where: str) -> bytes:
+    """Return an HTTP token or password without the white space around it. Raises UserError if it has several lines."""
+    text = data.decode(errors="surrogateescape").strip()
+    if "\n" in text or "\r" in text:
+        raise UserError(f"{where}: the token has more than one line", fix="delete all other lines")
+    return text.encode(errors="surrogateescape")
 
 
 def make_secret(data: bytes, where: str, what: str = "CHAP secret", minimum: int = MIN_SECRET_BYTES) -> Secret:
@@ -119,7 +120,7 @@ def has_token(authorization: str, token: Secret) -> bool:
             given = base64.b64decode(given).decode().partition(":")[2]
         except ValueError:
             return False
-    return hmac.compare_digest(given.encode(errors="replace"), token.value)
+    return hmac.compare_digest(given.strip().encode(errors="replace"), token.value)
 
 
 def is_env_var_name(text: str) -> bool:

@@ -15,6 +15,7 @@ from storage_model.options.secret import (
     check_secret_file,
     decode_secret_file,
     make_secret,
+    trim_token,
 )
 from storage_model.process.locations import SYSTEM_STATE_DIR
 from storage_model.process.pod_group import has_pod_group
@@ -24,18 +25,25 @@ from storage_model.shell import format_command
 
 def read_secret(source: SecretSource, what: str = "CHAP secret", minimum: int = MIN_SECRET_BYTES) -> Secret:
     """Read a secret of at least ``minimum`` bytes. Raises UserError, which calls the secret ``what``."""
+    return make_secret(_read_value(source), source.location, what, minimum)
+
+
+def read_http_token(source: SecretSource) -> Secret:
+    """Read an HTTP token or password. Raises UserError."""
+    return make_secret(trim_token(_read_value(source), source.location), source.location, "token")
+
+
+def _read_value(source: SecretSource) -> bytes:
     if source.value is not None:
-        value = source.value.value
-    elif source.variable is None:
-        value = decode_secret_file(read_secret_file(source))
-    elif (found := os.environb.get(os.fsencode(source.variable))) is not None:
-        value = found
-    else:
+        return source.value.value
+    if source.variable is None:
+        return decode_secret_file(read_secret_file(source), source.location)
+    if (found := os.environb.get(os.fsencode(source.variable))) is None:
         raise UserError(
             f"{source.key_label}: environment variable {source.variable} is not set",
             fix=format_command("export {} with the secret as its value", source.variable),
         )
-    return make_secret(value, source.location, what, minimum)
+    return found
 
 
 def read_secret_file(source: SecretSource, limit_bytes: int = MAX_FILE_BYTES) -> bytes:

@@ -15,7 +15,7 @@ from storage_model.errors import UserError
 from storage_model.options.address import Address, is_loopback, parse_address
 from storage_model.options.secret import Secret, SecretSource, is_env_var_name
 from storage_model.process.memory_pressure import become_io_flusher, lock_loaded_code
-from storage_model.process.secret_files import read_secret
+from storage_model.process.secret_files import read_http_token
 from storage_model.process.service import configure_logging, sd_notify
 from storage_model.process.standard_streams import non_blocking_streams, print_checked
 from storage_model.process.tcp import log_accept_failures
@@ -140,7 +140,7 @@ def parse_fault_control(options: argparse.Namespace, allows_faults: bool) -> Fau
             f"--fault-control {options.fault_control}: other hosts can reach it",
             fix="add --fault-token-env NAME or --fault-token-file FILE, or use a loopback address",
         )
-    return FaultControl(address, None if source is None else read_secret(source, "token"))
+    return FaultControl(address, None if source is None else read_http_token(source))
 
 
 def _serve_fault_control(testbed: Testbed | None, control: FaultControl | None) -> AbstractAsyncContextManager[str]:

@@ -77,11 +77,11 @@ def _parse_array(path: Path, table: dict[str, Any]) -> Endpoint:
 
     if not re.fullmatch("([0-9a-f]{2})+", table["fingerprint"]):
         raise UserError(f"profile {path}: fingerprint is not hexadecimal", fix=_EXAMPLE_FIX)
-    if not re.fullmatch("[!-~]+", table["token"]):
+    if not re.fullmatch("[!-~]+", token := table["token"].strip()):
         raise UserError(f"profile {path}: token must be one word", fix=_EXAMPLE_FIX)
     read_secret_file(SecretSource(str(path), key_label="profile", separator=" "))  # checks the file's mode
 
-    remote = RemoteApi(_parse_url(path, table["url"]), bytes.fromhex(table["fingerprint"]), table["token"])
+    remote = RemoteApi(_parse_url(path, table["url"]), bytes.fromhex(table["fingerprint"]), token)
     return Endpoint(table["url"], remote, table["site"])
 
 

@@ -17,7 +17,7 @@ from storage_model.event_marks import STEP
 from storage_model.options.address import is_loopback
 from storage_model.options.secret import MIN_SECRET_BYTES, Secret
 from storage_model.process.pem_files import create_outside_context, read_pem, read_private_key
-from storage_model.process.secret_files import read_secret
+from storage_model.process.secret_files import read_http_token, read_secret
 from storage_model.process.user_files import open_file, read_limited
 from storage_model.protocol.pair_cdb import name_shim
 from target.configuration.access import NO_AUTH, AccessConfig, AccountConfig, ChapConfig
@@ -247,7 +247,7 @@ def _load_tls_context(config: WitnessConfig) -> ssl.SSLContext:
 def load_web_token(config: WebConfig) -> Secret | None:
     """Read the web UI's password. Raises UserError if there is none and the listen address is not loopback."""
     if config.token is not None:
-        return read_secret(config.token, "token")
+        return read_http_token(config.token)
     if not is_loopback(config.address.host):
         raise UserError(
             f"web UI at {config.address}: other hosts can reach it",

@@ -35,7 +35,7 @@ _ATA_WORDS = re.compile(rf"(?<= {_BYTE}\n\n)([0-9a-f]{{4}}( [0-9a-f]{{4}}){{7}}(
 
 def read_dump(text: str, where: str) -> bytes:
     """Return the bytes of the dump in ``text``. Raises UserError, which names the first line that is not understood."""
-    lines = _list_lines(text)
+    lines = _list_lines(re.sub(r"[^\S\x00-\x7f]", " ", text))  # web pages and HTML mail have no-break spaces
     if not lines:
         raise UserError(f"{where} has no hexadecimal dump", fix="paste one, or omit the key")
     if any(map(_match_row, lines.values())):

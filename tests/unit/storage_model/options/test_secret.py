@@ -78,4 +78,4 @@ def test_private_file_is_accepted_only_if_it_is_regular() -> None:
 
 
 def test_secret_without_an_ascii_character_loses_its_utf_8_mark():
-    assert decode_secret_file("\u043f\u0430\xa0\u0440".encode("utf-8-sig")) == "\u043f\u0430\xa0\u0440".encode()
+    assert decode_secret_file("\u043f\u0430\xa0\u0440".encode("utf-8-sig"), "here") == "\u043f\u0430\xa0\u0440".encode()

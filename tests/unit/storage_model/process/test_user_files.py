@@ -1,5 +1,6 @@
 """Files that users name: text from Windows, binary secrets, pipes, and files that are far too large."""
 
+import base64
 import io
 import os
 import sys
@@ -8,14 +9,16 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.options.broker import parse_broker
-from storage_model.options.secret import SecretSource
+from storage_model.options.secret import SecretSource, has_token
+from storage_model.options.text import parse_toml
 from storage_model.process.mqtt_connection import _make_tls_context
 from storage_model.process.pem_files import read_pem, read_private_key
-from storage_model.process.secret_files import read_secret
+from storage_model.process.secret_files import read_http_token, read_secret
 from storage_model.process.user_files import read_text
 from target.api.prompt import read_token
 from target.command_line.profile import load_profile
 from target.configuration.credentials import digest_secrets, load_secrets
+from target.emulator.device_profiles.dumps import read_dump
 from target.emulator.device_profiles.files import SHIPPED, load_device_profile
 from tests.support.configuration import parse_config
 from tests.support.link_certificates import Authority
@@ -60,15 +63,51 @@ def test_secret_from_windows_equals_the_clean_one(tmp_path, encoding, secret, en
     assert read_secret(source).value == secret.encode()
 
 
-@pytest.mark.parametrize("mark", [b"", b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"])
-@pytest.mark.parametrize("rest", [bytes(range(16)), bytes(range(200, 215)), b"a\r\nb\rc" + b"\x8c" * 8])
-def test_binary_secret_keeps_its_bytes_even_if_it_starts_like_a_mark(tmp_path, mark, rest):
-    assert read_secret(SecretSource(write(tmp_path / "f", mark + rest))).value == mark + rest
-
-
-@pytest.mark.parametrize("data", [b"\xff\xfeabcdefghijkl", b"first line\r\nsecond line"])
-def test_secret_that_only_happens_to_decode_keeps_its_bytes(tmp_path, data):
+@pytest.mark.parametrize("data", [bytes(range(16)), bytes(range(200, 215)), b"first line\r\nsecond line"])
+def test_secret_without_a_mark_keeps_its_bytes(tmp_path, data):
     assert read_secret(SecretSource(write(tmp_path / "f", data))).value == data
+
+
+@pytest.mark.parametrize("mark", [b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"])
+def test_secret_with_a_mark_is_refused_if_it_does_not_decode(tmp_path, mark):
+    with pytest.raises(UserError, match="starts with a byte order mark, but is not text"):
+        read_secret(SecretSource(write(tmp_path / "f", mark + bytes(range(200, 215)))))
+
+
+@pytest.mark.parametrize("text", ["{} \n", "{}\n\n", "\n\t{}\r\n\r\n", "{}\xa0\n"])
+def test_white_space_around_an_http_token_is_ignored(tmp_path, text):
+    token = read_http_token(SecretSource(write(tmp_path / "f", text.format("twelve chars").encode())))
+    password = base64.b64encode(b"admin:twelve chars ").decode()
+    assert has_token("Bearer twelve chars", token) and has_token(f"Basic {password}", token)
+    assert not has_token("Bearer twelve  chars", token)
+
+
+def test_http_token_of_two_lines_is_refused(tmp_path):
+    with pytest.raises(UserError, match="more than one line"):
+        read_http_token(SecretSource(write(tmp_path / "f", b"twelve chars\nand a comment\n")))
+
+
+@pytest.mark.parametrize("space", ["\xa0", "\u202f"])
+def test_no_break_spaces_in_a_dump_count_as_spaces(space):
+    dump = "00000000  00 00 06 12 1f 00 00 02  45 58 41 4d 50 4c 45 20  |........EXAMPLE |"
+    assert read_dump(dump.replace(" ", space), "f") == bytes.fromhex("000006121f000002") + b"EXAMPLE "
+
+
+@pytest.mark.parametrize(
+    ("line", "named"),
+    [
+        ('b\xa0= "secret"', "U+00A0 NO-BREAK SPACE"),
+        ("b = \u201csecret\u201d", "U+201C LEFT DOUBLE QUOTATION MARK"),
+        ("b = secret", None),
+        ("b =", None),
+    ],
+)
+def test_toml_error_names_an_unusual_character(line, named):
+    with pytest.raises(UserError, match="line 2") as raised:
+        parse_toml(f"a = 1\n{line}\n", "f", "")
+    assert (named in str(raised.value) if named else "U+" not in str(raised.value)) and "secret" not in str(
+        raised.value
+    )
 
 
 @pytest.mark.parametrize(("ending", "is_odd"), [(b"\r\n", False), (b" \r\n", True), (b"\n\n", True)])
