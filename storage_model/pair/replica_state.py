@@ -156,6 +156,10 @@ class ReplicaState:
     """True if a read is valid only once it is known that the peer has not continued alone."""
     withheld: Extents
     """The mismatches that hosts must not read from this S-VOL, because the P-VOL has other data there."""
+    can_read_locally: bool
+    """True if a read of any range needs no further check."""
+    can_read_by_lease: bool
+    """True if a read of any range needs only a valid lease."""
 
     def is_withheld(self, offset_bytes: int, length_bytes: int) -> bool:
         """Return True if a byte range overlaps :attr:`withheld`."""
@@ -210,6 +214,7 @@ def compute_replica_state(
 
     # An operator who has opened a split S-VOL to hosts expects it to differ from the P-VOL.
     withholds = role is PairRole.S_VOL and not record.is_s_vol_open
+    withheld = merge_extents([*record.mismatches, *reported_mismatches]) if withholds else ()
 
     return ReplicaState(
         role=role,
@@ -223,7 +228,9 @@ def compute_replica_state(
         wins_by_default=wins_by_default,
         may_use_leases=settings.uses_leases or (prepared_settings is not None and prepared_settings.uses_leases),
         confirms_reads=read in (ReadMode.LEASE, ReadMode.CONFIRM),
-        withheld=merge_extents([*record.mismatches, *reported_mismatches]) if withholds else (),
+        withheld=withheld,
+        can_read_locally=read is ReadMode.LOCAL and not withheld,
+        can_read_by_lease=read is ReadMode.LEASE and not withheld,
     )
 
 

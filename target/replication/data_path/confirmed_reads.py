@@ -125,7 +125,7 @@ class ConfirmedReads:
         """
         replica = self._replica
         heartbeat = self._replica.peer.heartbeat
-        if not replica.can_read_by_lease or heartbeat is None:
+        if not replica.current.can_read_by_lease or heartbeat is None:
             return False
 
         excludes_takeover = heartbeat.has_lease or replica.current.wins_by_default

@@ -58,7 +58,7 @@ class ReadBatches:
 
     def _can_read(self, extents: Sequence[tuple[int, int]]) -> bool:
         replica = self._replica
-        if not (replica.current.confirms_reads or replica.can_read_locally):
+        if not (replica.current.confirms_reads or replica.current.can_read_locally):
             return False
         if replica.current.withheld and any(starmap(replica.current.is_withheld, extents)):
             return False
@@ -152,7 +152,8 @@ class ReadBatches:
         """Complete a batch whose data has been read, once it is certain that the peer has not taken over."""
         replica = self._replica
         reads = self._confirmed_reads
-        if replica.can_read_locally or (replica.can_read_by_lease and reads.is_covered_by_lease(batch.extents)):
+        current = replica.current
+        if current.can_read_locally or (current.can_read_by_lease and reads.is_covered_by_lease(batch.extents)):
             replica.link.call_soon(partial(self._on_confirmed, batch, True))
         else:
             reads.confirm(batch.extents, partial(self._on_confirmed, batch))

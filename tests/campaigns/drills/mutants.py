@@ -22,7 +22,7 @@ MUTANTS = [
     Mutant(
         "takeover-admits-unseen-hosts",
         "target/replication/replica/replica.py",
-        "if self._may_miss_hosts(before.committed, old_wwid):",
+        "if _may_miss_hosts(self, before.committed, old_wwid):",
         "if False:",
         "site-lost-with-unseen-host/active-passive/file/overlooks",
         "NO_LOSS: an overlooked host has written",

@@ -269,6 +269,6 @@ async def test_active_active_pair_keeps_its_reservation_and_changes_its_read_mod
         assert await reserve(pair.b)
         _configure([pair.a, pair.b], group="new", uses_leases=True)
         await _until_in_force(pair)
-        assert pair.a.replica.can_read_by_lease and pair.b.replica.can_read_by_lease
+        assert pair.a.replica.current.can_read_by_lease and pair.b.replica.current.can_read_by_lease
         assert (await execute(pair.a, _SEEK_TO_START)).status is ScsiStatus.RESERVATION_CONFLICT
         assert await write(pair.b, 1, "holder")
