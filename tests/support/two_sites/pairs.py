@@ -70,9 +70,9 @@ class InMemorySites:
         for member in self.members:
             member.disk.volume.enable_fast_path()
 
-    def enable_write_cache(self) -> Self:
-        """Turn the write cache of every volume on. Call this before :meth:`start`."""
-        for member in self.members:
+    def enable_write_cache(self, is_enabled: bool = True) -> Self:
+        """Turn the write cache of every volume on, if ``is_enabled``. Call this before :meth:`start`."""
+        for member in self.members if is_enabled else ():
             member.tuning = Tuning(write_cache=CacheSetting.ON)
         return self
 
@@ -228,9 +228,11 @@ class ActiveActive(Pair):
 
 
 @asynccontextmanager
-async def active_active_pair(*, mirror: bool = True, quorum: bool = False) -> AsyncIterator[ActiveActive]:
+async def active_active_pair(
+    *, mirror: bool = True, quorum: bool = False, is_cached: bool = False
+) -> AsyncIterator[ActiveActive]:
     """Yield two connected arrays; with ``mirror``, in PAIR and with the witness as the arbiter."""
-    async with ActiveActive(quorum=quorum) as pair:
+    async with ActiveActive(quorum=quorum).enable_write_cache(is_cached) as pair:
         if mirror:
             await pair.mirror()
         yield pair

@@ -13,7 +13,13 @@ def pytest_asyncio_loop_factories(item: pytest.Item) -> object:
 
 
 @pytest.fixture
-async def pair() -> AsyncIterator[Pair]:
+async def pair(is_cached: bool) -> AsyncIterator[Pair]:
     """Two connected arrays with a quorum pair in SMPL. A module that needs another pair overrides this fixture."""
-    async with Pair() as pair:
+    async with Pair().enable_write_cache(is_cached) as pair:
         yield pair
+
+
+@pytest.fixture
+def is_cached() -> bool:
+    """Whether the write cache is on. The marks of ``tests.support.two_sites.cache_modes`` override this default."""
+    return False

@@ -13,6 +13,7 @@ from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb,
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.volume import InTransition, NotReady, ReplicationRefused
 from target.replication.link.interface import LinkDown
+from tests.support.two_sites.cache_modes import in_both_cache_modes
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Pair, refusal
 
@@ -253,9 +254,10 @@ async def test_forced_delete_waits_for_write_of_fetched_region(pair: Pair) -> No
     assert await deleting is None
 
 
-async def test_flush_during_split_waits_for_commit() -> None:
+@in_both_cache_modes
+async def test_flush_during_split_waits_for_commit(is_cached: bool) -> None:
     """A FLUSH frame would carry an epoch that has ended at B, and so fail the flush or suspend the pair."""
-    async with Pair(FenceLevel.DATA) as pair:
+    async with Pair(FenceLevel.DATA).enable_write_cache(is_cached) as pair:
         await pair.mirror()
         pair.b.state_dir.running.clear()
         splitting = asyncio.create_task(refusal(pair.a.do(PairVerb.SPLIT)))

@@ -19,13 +19,14 @@ from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import write_cdb
 from tests.support.plain_write import execute_batched, submit_write
 from tests.support.two_sites.array import BLOCK, block, has_locked_range
+from tests.support.two_sites.cache_modes import in_both_cache_modes
 from tests.support.two_sites.hosts import execute, read
 from tests.support.two_sites.pairs import ActiveActive
 
 
 @pytest.fixture
-async def pair() -> AsyncIterator[ActiveActive]:
-    pair = ActiveActive()
+async def pair(is_cached: bool) -> AsyncIterator[ActiveActive]:
+    pair = ActiveActive().enable_write_cache(is_cached)
     pair.enable_fast_path()
     async with pair:
         await pair.mirror()
@@ -71,11 +72,13 @@ def texts(pair: ActiveActive, lba: int) -> set[str]:
     return {bytes(data).rstrip(b"\0").decode() for data in contents}
 
 
-async def test_forwarded_data_crosses_link_once(pair: ActiveActive, frames: list[Frame]) -> None:
+@in_both_cache_modes
+async def test_forwarded_data_crosses_link_once(pair: ActiveActive, frames: list[Frame], is_cached: bool) -> None:
     assert await outcomes(write(pair, 1, "new", 3, 5, 7)) == [1]
     assert all(texts(pair, lba) == {"new"} for lba in range(1, 9, 2))
     sizes = [(frame.type, len(frame.payload)) for frame in frames if frame.payload]
-    assert sizes == [(FrameType.FORWARD_WRITES, 12 + 4 * (12 + BLOCK)), (FrameType.FORWARDED, 12)]
+    notifications = [] if is_cached else [(FrameType.FLUSHED, 12)]
+    assert sizes == [(FrameType.FORWARD_WRITES, 12 + 4 * (12 + BLOCK)), (FrameType.FORWARDED, 12), *notifications]
     await pair.quiet()
     assert (
         not pair.a.replica.host_gate.in_flight
@@ -84,6 +87,7 @@ async def test_forwarded_data_crosses_link_once(pair: ActiveActive, frames: list
     )
 
 
+@in_both_cache_modes
 async def test_both_replicas_have_data_when_write_completes(pair: ActiveActive) -> None:
     seen: list[set[str]] = []
     completion = write(pair, 1, "new")
@@ -92,6 +96,7 @@ async def test_both_replicas_have_data_when_write_completes(pair: ActiveActive) 
     assert seen == [{"new"}]
 
 
+@in_both_cache_modes
 async def test_writes_to_one_block_are_applied_in_order(pair: ActiveActive) -> None:
     written = [write(pair, 1, f"{number}") for number in range(5)]
     assert await outcomes(*written) == [1] * 5

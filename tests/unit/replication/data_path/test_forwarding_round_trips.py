@@ -17,6 +17,7 @@ from target.replication.resync.copy_task import CopyTask
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.support.cdbs import SYNCHRONIZE_CACHE, write_cdb
 from tests.support.two_sites.array import BLOCK, REGIONS, block
+from tests.support.two_sites.cache_modes import in_both_cache_modes, with_write_cache
 from tests.support.two_sites.hosts import execute, write
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import ActiveActive
@@ -48,9 +49,9 @@ OLD = block("old") * 2
 
 
 @pytest.fixture(params=[True, False], ids=["page cache", "worker threads"])
-async def pair(request: pytest.FixtureRequest) -> AsyncIterator[ActiveActive]:
+async def pair(request: pytest.FixtureRequest, is_cached: bool) -> AsyncIterator[ActiveActive]:
     """Two connected arrays whose volumes are not paired yet."""
-    pair = ActiveActive()
+    pair = ActiveActive().enable_write_cache(is_cached)
     for site in (pair.a, pair.b):
         site.identity = replace(site.identity, has_atomic_writes=True)
         if request.param:
@@ -98,24 +99,30 @@ async def lu_range_locked(pair: ActiveActive, monkeypatch: pytest.MonkeyPatch) -
 
 @pytest.mark.parametrize("kind", WRITES)
 @pytest.mark.parametrize("prepare", [failover_ready, copying, lu_range_locked])
+@in_both_cache_modes
 async def test_write_takes_one_round_trip_and_crosses_the_link_once(
     pair: ActiveActive,
     monkeypatch: pytest.MonkeyPatch,
     prepare: Callable[[ActiveActive, pytest.MonkeyPatch], Awaitable[None]],
     kind: str,
+    is_cached: bool,
 ) -> None:
     await prepare(pair, monkeypatch)
     cdb, count = WRITES[kind]
     data = b"".join(block(str(number)) for number in range(count))
     frames = await execute_in_one_round_trip(pair, cdb, data)
     assert len(data) <= sum(len(frame.payload) for frame in frames) < len(data) + BLOCK
-    flags = {frame.flags for frame in frames if frame.type in (FrameType.FORWARD_WRITES, FrameType.FORWARDED)}
-    assert flags == {WriteFlag.FUA if kind in ("FUA", "WRITE AND VERIFY") else 0}
+
+    fua = WriteFlag.FUA if kind in ("FUA", "WRITE AND VERIFY") or not is_cached else 0
+    parallel = 0 if is_cached else WriteFlag.PARALLEL
+    assert {frame.flags for frame in frames if frame.type is FrameType.FORWARD_WRITES} == {fua}
+    assert {frame.flags for frame in frames if frame.type is FrameType.FORWARDED} == {fua | parallel}
     for site in (pair.a, pair.b):
         assert bytes(await site.disk.volume.read(3 * BLOCK, len(data))) == data
 
 
 @pytest.mark.parametrize("prepare", [failover_ready, copying])
+@with_write_cache
 async def test_flush_takes_one_round_trip(
     pair: ActiveActive,
     monkeypatch: pytest.MonkeyPatch,
@@ -133,6 +140,7 @@ async def test_flush_takes_one_round_trip(
     ],
     ids=["COMPARE AND WRITE", "ORWRITE"],
 )
+@in_both_cache_modes
 async def test_read_modify_write_takes_one_round_trip(pair: ActiveActive, cdb: bytes, data: bytes) -> None:
     await pair.mirror()
     await pair.lose_witness()  # otherwise the P-VOL's read needs a confirmation, which is another round trip
@@ -149,6 +157,7 @@ async def start(pair: ActiveActive, kind: str) -> "asyncio.Future[TaskOutcome]":
 
 
 @pytest.mark.parametrize("kind", COMMANDS)
+@in_both_cache_modes
 async def test_command_that_writes_one_range_takes_one_round_trip(pair: ActiveActive, kind: str) -> None:
     await pair.mirror()
     await pair.a.lu.volume.write(3 * BLOCK, OLD)
@@ -159,6 +168,7 @@ async def test_command_that_writes_one_range_takes_one_round_trip(pair: ActiveAc
 
 @pytest.mark.parametrize("site", "ab")
 @pytest.mark.parametrize("kind", COMMANDS)
+@in_both_cache_modes
 async def test_command_waits_for_both_disks(pair: ActiveActive, kind: str, site: str) -> None:
     await pair.mirror()
     disk = pair.site(site).disk.volume
@@ -184,7 +194,6 @@ async def test_unmap_of_two_ranges_waits_for_the_second(pair: ActiveActive) -> N
 
 async def test_unmap_without_a_write_cache_waits_for_its_flush(pair: ActiveActive) -> None:
     await pair.mirror()
-    pair.a.lu.is_write_through = True
     pair.a.disk.volume.hold("flush")
     running = await start(pair, "UNMAP")
     assert not running.done()

@@ -16,13 +16,14 @@ from target.replication.link.interface import LinkDown
 from tests.support.fake_disk import Call
 from tests.support.plain_write import submit_write
 from tests.support.two_sites.array import BLOCK, REGIONS, block, has_locked_range
+from tests.support.two_sites.cache_modes import in_both_cache_modes, with_write_cache
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Pair
 
 
 @pytest.fixture
-async def pair() -> AsyncIterator[Pair]:
-    pair = Pair(quorum=False)
+async def pair(is_cached: bool) -> AsyncIterator[Pair]:
+    pair = Pair(quorum=False).enable_write_cache(is_cached)
     pair.enable_fast_path()
     async with pair:
         yield pair
@@ -32,24 +33,33 @@ def written_now(pair: Pair, text: str) -> bool:
     return pair.a.volume.write_now([(0, block(text))])
 
 
+@with_write_cache
 async def test_unpaired_volume_allows_synchronous_io(pair: Pair) -> None:
     assert written_now(pair, "simplex")
     assert pair.a.volume.read_now(0, BLOCK) == block("simplex")
     assert pair.a.volume.file_range_now(0, BLOCK) == FileRange(-1, 0, BLOCK)
 
 
+async def test_unpaired_volume_without_a_cache_declines_a_synchronous_write(pair: Pair) -> None:
+    assert not written_now(pair, "not durable")
+    assert pair.a.volume.read_now(0, BLOCK) == bytes(BLOCK)
+
+
+@in_both_cache_modes
 async def test_mirrored_write_never_completes_synchronously(pair: Pair) -> None:
     await pair.mirror()
     assert not written_now(pair, "here only")
     assert pair.a.volume.read_now(0, BLOCK) == bytes(BLOCK)
 
 
+@in_both_cache_modes
 async def test_write_to_suspended_pair_does_not_complete_before_bitmap_save(pair: Pair) -> None:
     await pair.mirror()
     await pair.split()
     assert not written_now(pair, "unmarked")
 
 
+@with_write_cache
 async def test_closed_gate_blocks_synchronous_write(pair: Pair) -> None:
     await pair.a.replica.host_gate.close()
     assert not written_now(pair, "past the gate")
@@ -103,6 +113,7 @@ def submit_text(pair: Pair, text: str) -> Awaitable[bool] | None:
     return submit_write(pair.a.volume, 0, block(text))
 
 
+@in_both_cache_modes
 async def test_fast_path_write_is_applied_locally_and_waits_only_for_peer(with_intent: Pair) -> None:
     pair = with_intent
     pair.b.disk.volume.hold("write")
@@ -119,8 +130,9 @@ async def test_fast_path_write_is_applied_locally_and_waits_only_for_peer(with_i
     assert not pair.a.replica.host_gate.in_flight and not len(pair.a.replica.dirty)
 
 
+@in_both_cache_modes
 async def test_single_write_is_sent_before_it_is_applied_locally(
-    with_intent: Pair, monkeypatch: pytest.MonkeyPatch
+    with_intent: Pair, monkeypatch: pytest.MonkeyPatch, is_cached: bool
 ) -> None:
     """This lets both arrays write in parallel."""
     order: list[str] = []
@@ -135,7 +147,10 @@ async def test_single_write_is_sent_before_it_is_applied_locally(
     with_intent.b.disk.volume.on_call = lambda call: order.append(f"{call.operation} at the peer")
     completion = submit_text(with_intent, "second")
     assert completion is not None and await completion is True
-    assert order[:2] == ["sent", "write"]
+    if is_cached:
+        assert order == ["sent", "write", "write at the peer"]
+    else:  # each disk writes in a task
+        assert order[0] == "sent" and sorted(order[1:]) == ["write", "write at the peer"]
 
 
 @pytest.mark.parametrize("without", ["pair", "link"])

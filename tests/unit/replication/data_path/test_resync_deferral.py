@@ -16,6 +16,7 @@ from target.scsi.unit.task import ScsiTask
 from tests.support.cdbs import write_cdb
 from tests.support.plain_write import submit_write
 from tests.support.two_sites.array import BLOCK, block
+from tests.support.two_sites.cache_modes import in_both_cache_modes
 from tests.support.two_sites.pairs import ActiveActive, Pair
 
 PER_REGION = REGION_BYTES // BLOCK
@@ -56,11 +57,12 @@ async def end_resync(pair: Pair, resume: asyncio.Event) -> None:
 
 
 @pytest.fixture
-async def pair() -> AsyncIterator[Pair]:
-    async with Pair(quorum=False) as pair:
+async def pair(is_cached: bool) -> AsyncIterator[Pair]:
+    async with Pair(quorum=False).enable_write_cache(is_cached) as pair:
         yield pair
 
 
+@in_both_cache_modes
 async def test_batch_is_mirrored_without_its_writes_to_pending_regions(pair: Pair) -> None:
     resume = await begin_resync(pair)
     done: asyncio.Future[Exception | None] = asyncio.Future()
@@ -72,6 +74,7 @@ async def test_batch_is_mirrored_without_its_writes_to_pending_regions(pair: Pai
     assert pair.b.stored(PENDING) == "deferred"
 
 
+@in_both_cache_modes
 async def test_write_that_extends_into_a_region_in_sync_is_mirrored(pair: Pair) -> None:
     resume = await begin_resync(pair)
     await pair.a.volume.write((IN_SYNC - 1) * BLOCK, block("both") * 2)
@@ -79,6 +82,7 @@ async def test_write_that_extends_into_a_region_in_sync_is_mirrored(pair: Pair) 
     await end_resync(pair, resume)
 
 
+@in_both_cache_modes
 async def test_write_to_a_region_that_is_being_copied_is_mirrored_afterwards(pair: Pair) -> None:
     resume = await begin_resync(pair)
     pair.b.disk.volume.hold("write")
@@ -92,6 +96,7 @@ async def test_write_to_a_region_that_is_being_copied_is_mirrored_afterwards(pai
 
 
 @pytest.mark.parametrize("victim", ["a", "b"])
+@in_both_cache_modes
 async def test_deferred_fua_write_reaches_the_target_after_a_power_loss(pair: Pair, victim: str) -> None:
     resume = await begin_resync(pair)
     await pair.a.volume.write(PENDING * BLOCK, block("new"), fua=True)
@@ -102,6 +107,7 @@ async def test_deferred_fua_write_reaches_the_target_after_a_power_loss(pair: Pa
     assert pair.b.stored(PENDING) == "new"
 
 
+@in_both_cache_modes
 async def test_deferred_write_releases_its_share_of_the_link(pair: Pair) -> None:
     await begin_resync(pair)
     window = SendWindow()
@@ -119,6 +125,7 @@ async def test_fence_level_has_every_write_mirrored(fence: FenceLevel) -> None:
         assert await pair.a.write(PENDING, "new") and pair.b.stored(PENDING) == "new"
 
 
+@in_both_cache_modes
 async def test_target_with_every_acknowledged_write_gets_new_ones_at_once(pair: Pair) -> None:
     await pair.mirror()
     await pair.disconnect()
@@ -131,6 +138,7 @@ async def test_target_with_every_acknowledged_write_gets_new_ones_at_once(pair: 
     assert await pair.a.write(PENDING, "new") and pair.b.stored(PENDING) == "new"
 
 
+@in_both_cache_modes
 async def test_region_with_an_unreadable_block_gets_writes_at_once_after_the_first_pass(pair: Pair) -> None:
     resume = await begin_resync(pair)
     pair.a.disk.volume.unreadable = {PENDING * BLOCK + SKIP_BYTES}

@@ -10,14 +10,15 @@ from storage_model.pair.states import FenceLevel, PairVerb
 from storage_model.volume import VolumeError
 from tests.support.plain_write import submit_write
 from tests.support.two_sites.array import BLOCK, Site, block, has_locked_range
+from tests.support.two_sites.cache_modes import in_both_cache_modes
 from tests.support.two_sites.pairs import Pair
 
 OFFSETS = REGION_BYTES, 5 * REGION_BYTES
 
 
 @pytest.fixture
-async def pair() -> AsyncIterator[Pair]:
-    pair = Pair(quorum=False)
+async def pair(is_cached: bool) -> AsyncIterator[Pair]:
+    pair = Pair(quorum=False).enable_write_cache(is_cached)
     pair.enable_fast_path()
     async with pair:
         await pair.mirror()
@@ -48,6 +49,7 @@ async def writable_split(pair: Pair) -> Site:
 
 
 @pytest.mark.parametrize("suspend", [split, link_loss, takeover, writable_split])
+@in_both_cache_modes
 async def test_batch_is_written_and_stays_out_of_sync_after_a_power_loss(
     pair: Pair, suspend: Callable[[Pair], Awaitable[Site]]
 ) -> None:

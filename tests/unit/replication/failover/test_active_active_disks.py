@@ -18,6 +18,7 @@ from tests.support.cdbs import SYNCHRONIZE_CACHE, read_cdb, write_cdb
 from tests.support.fake_disk import Call, FakeDisk
 from tests.support.plain_write import submit_write
 from tests.support.two_sites.array import BLOCK, Site, block
+from tests.support.two_sites.cache_modes import in_both_cache_modes, with_write_cache
 from tests.support.two_sites.hosts import execute, read, write, write_with_retry
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair, refusal
 
@@ -36,6 +37,7 @@ async def hanging(pair: ActiveActive, site: Site) -> None:
 
 
 @pytest.mark.parametrize("host", ["a", "b"])
+@in_both_cache_modes
 async def test_stalled_p_vol_disk_fails_over_to_peer(pair: ActiveActive, host: str) -> None:
     """The stalled write may complete after the peer has newer data, so the resync must overwrite it."""
     assert await write(pair.a, 1, "old")
@@ -173,10 +175,13 @@ async def test_block_unreadable_at_both_replicas_returns_medium_error(pair: Acti
 
 
 @pytest.mark.parametrize("site_of", [lambda pair: pair.a, lambda pair: pair.b])
-async def test_flush_error_of_one_disk_is_hidden_from_hosts(site_of: Callable[[ActiveActive], Site]) -> None:
+@in_both_cache_modes
+async def test_flush_error_of_one_disk_is_hidden_from_hosts(
+    site_of: Callable[[ActiveActive], Site], is_cached: bool
+) -> None:
     """A file system that gets a flush error remounts read-only."""
 
-    async with active_active_pair() as pair:
+    async with active_active_pair(is_cached=is_cached) as pair:
         site = site_of(pair)
         site.disk.volume.fail("flush")
         host: Callable[[], Awaitable[bool]] = partial(_flushed, pair.a)
@@ -184,6 +189,7 @@ async def test_flush_error_of_one_disk_is_hidden_from_hosts(site_of: Callable[[A
         await wait_until(partial(_flushed, pair.b), what="a flush")
 
 
+@with_write_cache
 async def test_suspended_p_vol_accepts_flush_from_s_vol_still_in_pair_state(pair: ActiveActive) -> None:
     """Every resync of a disk that cannot flush ends in this state. Otherwise B's hosts would retry forever."""
     await pair.a.control.group.replicas.stop_mirroring(pair.a.replica, "the other disk cannot flush")
@@ -228,6 +234,7 @@ async def _flushed(site: Site) -> bool:
     return outcome.status is ScsiStatus.GOOD
 
 
+@with_write_cache
 async def test_stalled_flush_also_fails_the_flushes_that_are_queued_behind_it(pair: ActiveActive) -> None:
     pair.a.disk.volume.hold("flush")
     flushes = []

@@ -15,6 +15,7 @@ from target.replication.replica.save_state import MAX_SAVES_UNDER_LOAD
 from target.testing.harness.waiting import wait_until
 from tests.support.plain_write import submit_write
 from tests.support.two_sites.array import BLOCK, Site, block
+from tests.support.two_sites.cache_modes import in_both_cache_modes, with_write_cache
 from tests.support.two_sites.hosts import read, write, write_with_retry
 from tests.support.two_sites.pairs import ActiveActive
 
@@ -26,9 +27,9 @@ def idle_seconds() -> float:
 
 
 @pytest.fixture
-async def pair(idle_seconds: float, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ActiveActive]:
+async def pair(idle_seconds: float, is_cached: bool, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ActiveActive]:
     monkeypatch.setattr(monitor, "IDLE_FLUSH_SECONDS", idle_seconds)
-    async with ActiveActive() as pair:
+    async with ActiveActive().enable_write_cache(is_cached) as pair:
         await pair.mirror()
         yield pair
 
@@ -48,6 +49,7 @@ async def blackout(pair: ActiveActive, returning: Site) -> None:
 
 @pytest.mark.parametrize("returning", ["a", "b"])
 @pytest.mark.parametrize("host", ["a", "b"])
+@in_both_cache_modes
 async def test_array_that_was_flushed_takes_over(pair: ActiveActive, host: str, returning: str) -> None:
     site = getattr(pair, returning)
     assert await write(getattr(pair, host), 1, "flushed")
@@ -59,6 +61,19 @@ async def test_array_that_was_flushed_takes_over(pair: ActiveActive, host: str, 
 
 @pytest.mark.parametrize("returning", ["a", "b"])
 @pytest.mark.parametrize("host", ["a", "b"])
+async def test_array_without_a_cache_takes_over_although_no_host_has_flushed(
+    pair: ActiveActive, host: str, returning: str
+) -> None:
+    site = pair.site(returning)
+    assert await write(pair.site(host), 1, "acknowledged")
+    await blackout(pair, site)
+    await wait_until(lambda: failover_state.is_standalone(site.replica), what="a takeover")
+    assert await read(site, 1) == "acknowledged"
+
+
+@pytest.mark.parametrize("returning", ["a", "b"])
+@pytest.mark.parametrize("host", ["a", "b"])
+@with_write_cache
 async def test_array_with_an_unflushed_write_is_fenced(pair: ActiveActive, host: str, returning: str) -> None:
     site = getattr(pair, returning)
     writer = getattr(pair, host)
@@ -70,6 +85,7 @@ async def test_array_with_an_unflushed_write_is_fenced(pair: ActiveActive, host:
 
 
 @pytest.mark.parametrize("idle_seconds", [1.0])
+@with_write_cache
 async def test_idle_pair_becomes_clean_without_a_host_flush(pair: ActiveActive) -> None:
     await write_with_retry(pair, pair.a, 1, "idle")
     await wait_until(lambda: pair.a.disk.record.is_clean and pair.b.disk.record.is_clean, what="clean replicas")
@@ -79,6 +95,7 @@ async def test_idle_pair_becomes_clean_without_a_host_flush(pair: ActiveActive) 
 
 
 @pytest.mark.parametrize("idle_seconds", [1.0])
+@with_write_cache
 async def test_only_the_first_commit_after_a_pause_marks_the_primary_as_clean(pair: ActiveActive) -> None:
     await write_with_retry(pair, pair.a, 1, "before the pause")
     await wait_until(lambda: pair.a.disk.record.is_clean, what="the flush of the idle replica")
@@ -96,6 +113,7 @@ async def test_only_the_first_commit_after_a_pause_marks_the_primary_as_clean(pa
     assert await read(pair.a, 1) == "commit"
 
 
+@with_write_cache
 async def test_flush_does_not_cover_a_write_that_overlaps_it(pair: ActiveActive) -> None:
     assert await write(pair.a, 1, "before")
     for site in (pair.a, pair.b):
@@ -109,6 +127,7 @@ async def test_flush_does_not_cover_a_write_that_overlaps_it(pair: ActiveActive)
     assert not pair.a.disk.record.is_clean and not pair.b.disk.record.is_clean
 
 
+@with_write_cache
 async def test_flush_does_not_cover_a_write_that_was_in_flight_before_it(pair: ActiveActive) -> None:
     pair.b.disk.volume.hold("write")
     writing = asyncio.create_task(write(pair.a, 1, "slow"))
@@ -118,6 +137,7 @@ async def test_flush_does_not_cover_a_write_that_was_in_flight_before_it(pair: A
     assert await writing and not pair.b.disk.record.is_clean
 
 
+@with_write_cache
 async def test_clean_array_repairs_the_peer_that_lost_writes(pair: ActiveActive) -> None:
     assert await write(pair.a, 1, "only at b")
     await local_disk.flush(pair.b.replica)
@@ -128,6 +148,7 @@ async def test_clean_array_repairs_the_peer_that_lost_writes(pair: ActiveActive)
     assert [site.stored(1) for site in (pair.a, pair.b)] == ["only at b"] * 2
 
 
+@in_both_cache_modes
 async def test_host_that_keeps_flushing_causes_few_metadata_writes(pair: ActiveActive) -> None:
     before = len(pair.a.disk.records), len(pair.b.disk.records)
     for _ in range(10 * MAX_SAVES_UNDER_LOAD):
@@ -137,6 +158,7 @@ async def test_host_that_keeps_flushing_causes_few_metadata_writes(pair: ActiveA
         assert len(site.disk.records) - saves <= 2 * MAX_SAVES_UNDER_LOAD
 
 
+@with_write_cache
 async def test_write_is_not_applied_while_the_flag_cannot_be_cleared(pair: ActiveActive) -> None:
     assert await write(pair.a, 1, "flushed")
     await pair.a.volume.flush()
@@ -145,6 +167,7 @@ async def test_write_is_not_applied_while_the_flag_cannot_be_cleared(pair: Activ
     assert pair.a.stored(1) == "flushed"
 
 
+@with_write_cache
 async def test_fast_paths_write_nothing_while_the_flag_is_set(pair: ActiveActive) -> None:
     pair.b.replica.volume.write_now = Mock(return_value=True)
     assert await write(pair.a, 0, "sets the dirty bit")
@@ -163,6 +186,7 @@ async def test_fast_paths_write_nothing_while_the_flag_is_set(pair: ActiveActive
     assert await pair.a.write(0, "fast")
 
 
+@in_both_cache_modes
 async def test_flag_survives_a_swap_but_not_a_split(pair: ActiveActive) -> None:
     await pair.b.do(PairVerb.SWAP_RESYNC)
     assert pair.a.disk.record.is_clean and pair.b.disk.record.is_clean
@@ -170,6 +194,7 @@ async def test_flag_survives_a_swap_but_not_a_split(pair: ActiveActive) -> None:
     assert not pair.a.disk.record.is_clean and not pair.b.disk.record.is_clean
 
 
+@in_both_cache_modes
 async def test_planned_stop_does_not_hand_over_to_a_peer_that_has_just_lost_power(pair: ActiveActive) -> None:
     assert await write(pair.a, 1, "acknowledged")
     group = pair.a.control.group

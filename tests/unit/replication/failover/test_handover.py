@@ -15,6 +15,7 @@ from target.replication.replica import failover_state
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import SYNCHRONIZE_CACHE, pr_out_cdb
 from tests.support.two_sites.array import Site
+from tests.support.two_sites.cache_modes import with_write_cache
 from tests.support.two_sites.hosts import execute, read, write, write_with_retry
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair, refusal
 
@@ -121,6 +122,7 @@ async def test_reservations_change_while_a_resync_is_in_doubt(pair: ActiveActive
     assert pair.b.control.reservations.record == pair.a.control.reservations.record
 
 
+@with_write_cache
 async def test_flush_on_stalled_s_vol_times_out_after_the_pair_was_suspended(pair: ActiveActive) -> None:
     """The flush holds the write gate, so it would block every later commit at that array."""
     pair.b.disk.volume.hold("flush")

@@ -14,15 +14,16 @@ from target.replication.replica import dirty_regions
 from target.replication.resync.resync import Resync
 from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import BLOCK, REGIONS, Site
+from tests.support.two_sites.cache_modes import in_both_cache_modes
 from tests.support.two_sites.pairs import ActiveActive, Pair
 
 PER_REGION = REGION_BYTES // BLOCK
 
 
 @pytest.fixture
-async def pair() -> AsyncIterator[Pair]:
+async def pair(is_cached: bool) -> AsyncIterator[Pair]:
     """A pair in PAIR, in which regions 1 and 2 were mirrored but not flushed."""
-    async with Pair(quorum=False) as pair:
+    async with Pair(quorum=False).enable_write_cache(is_cached) as pair:
         await pair.a.do(PairVerb.CREATE)
         await pair.until(PairState.PAIR)
         for region in (1, 2):
@@ -59,6 +60,7 @@ def is_stored_dirty(site: Site) -> bool:
     return any(map(any, site.disk.pages.values()))
 
 
+@in_both_cache_modes
 async def test_peers_power_loss_adds_the_unflushed_regions_to_one_resync(pair: Pair) -> None:
     await suspend_and_write(pair)
     await pair.lose_power("b")
@@ -90,6 +92,7 @@ async def test_checkpoint_during_a_tiebreak_keeps_the_regions_that_the_restarted
         assert pair.b.stored(PER_REGION) == "mirrored"
 
 
+@in_both_cache_modes
 async def test_writes_that_the_peer_loses_just_before_its_vote_are_resynced(pair: Pair) -> None:
     await suspend_and_write(pair)
     await pair.connect()

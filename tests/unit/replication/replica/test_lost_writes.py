@@ -7,12 +7,10 @@ from unittest.mock import patch
 import pytest
 
 from storage_model.errors import CheckCondition
-from storage_model.options.write_cache import CacheSetting
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.volume import Buffer, MediumFailure, NotReady, ReplicationRefused, VolumeError
-from target.catalog.tuning import Tuning
 from target.replication.data_path.host_access import AccessCase, classify_access
 from target.replication.replica import local_disk
 from target.volumes.memory_volume import MemoryVolume
@@ -80,11 +78,12 @@ def losing(site: Site) -> LosingDisk:
 
 
 class LosingPair(Pair):
-    """A pair in which both disks can lose writes."""
+    """A pair in which both disks can lose writes, because the write cache is on."""
 
     def __init__(self, fence: FenceLevel) -> None:
         super().__init__(fence, quorum=False)
         self.volumes = {site.name: losing(site) for site in (self.a, self.b)}
+        self.enable_write_cache()
 
 
 @pytest.fixture(params=[FenceLevel.DATA, FenceLevel.NEVER])
@@ -171,7 +170,7 @@ async def test_replica_that_lost_writes_stays_failed_after_restart(pair: LosingP
     await pair.mirror()
     assert await pair.a.write(7, "acknowledged")
     site = pair.site(bad)
-    pair.volumes[bad].bad = True  # first, because a primary flushes when it loses its peer
+    pair.volumes[bad].bad = True
     await pair.disconnect()
     assert await outcome(site.volume.flush()) is MediumFailure
     pair.volumes[bad].bad = False
@@ -210,7 +209,6 @@ async def test_forced_resync_still_detects_unreported_loss(pair: LosingPair) -> 
     assert await pair.a.write(7, "acknowledged")
     await pair.disconnect()
     await pair.connect()
-    await pair.volumes["a"].write(7 * BLOCK, block("cached"))  # the suspension has flushed the host's write
     pair.volumes["a"].error_pending = True
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL, force=True)
     await pair.quiet()
@@ -338,7 +336,6 @@ async def test_swap_in_doubt_does_not_let_a_disk_serve_that_has_failed_since(pai
 async def test_resync_from_source_that_lost_writes_suspends_pair(pair: LosingPair) -> None:
     await pair.mirror()
     await pair.a.do(PairVerb.SPLIT)
-    pair.a.lu.tuning = Tuning(write_cache=CacheSetting.ON)
     assert await pair.a.write(7, "acknowledged")
     pair.volumes["a"].bad = True
     assert await outcome(pair.a.volume.flush()) is MediumFailure
@@ -350,7 +347,7 @@ async def test_resync_from_source_that_lost_writes_suspends_pair(pair: LosingPai
 
 @pytest.mark.parametrize("bad", ["a", "b"])
 async def test_lost_writes_in_one_pair_suspend_whole_group(bad: str) -> None:
-    group = Group({"data": False, "log": False})
+    group = Group({"data": False, "log": False}).enable_write_cache()
     site = group.a if bad == "a" else group.b
     volume = losing(site.members["log"])
     async with group:
@@ -413,7 +410,6 @@ async def test_read_before_the_loss_is_recorded_does_not_return_old_data(pair: L
 
 async def test_failed_p_vol_continues_if_the_s_vol_is_stale() -> None:
     async with LosingPair(FenceLevel.NEVER) as pair:
-        pair.a.lu.tuning = Tuning(write_cache=CacheSetting.ON)  # otherwise it would have no write to lose
         await pair.mirror()
         await pair.disconnect()
         assert await pair.a.write(8, "only here")

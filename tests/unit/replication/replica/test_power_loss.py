@@ -12,6 +12,7 @@ from storage_model.pair.states import FenceLevel, PairState, PairVerb, Refusal, 
 from storage_model.volume import MediumFailure, NotReady, ReplicationRefused, VolumeError
 from tests.support.cdbs import write_cdb
 from tests.support.two_sites.array import BLOCK, Site, block
+from tests.support.two_sites.cache_modes import in_both_cache_modes, with_write_cache
 from tests.support.two_sites.pairs import Group, Pair, refusal
 from tests.support.two_sites.reserving_hosts import GOOD, host
 
@@ -23,14 +24,14 @@ LEFT = 5 * PER_REGION
 
 
 @pytest.fixture
-async def pair() -> AsyncIterator[Pair]:
-    async with Pair(quorum=False) as pair:
+async def pair(is_cached: bool) -> AsyncIterator[Pair]:
+    async with Pair(quorum=False).enable_write_cache(is_cached) as pair:
         yield pair
 
 
 @pytest.fixture
-async def group() -> AsyncIterator[Group]:
-    group = Group({"data": False, "log": False})
+async def group(is_cached: bool) -> AsyncIterator[Group]:
+    group = Group({"data": False, "log": False}).enable_write_cache(is_cached)
     yield group
     await group.stop()
 
@@ -73,6 +74,7 @@ async def check_equal(pair: Pair) -> None:
 
 @pytest.mark.parametrize("turns", [0, 50])
 @pytest.mark.parametrize("victims", ["a", "b", "ab"])
+@in_both_cache_modes
 async def test_write_acknowledged_while_a_swap_fetches_survives(pair: Pair, victims: str, turns: int) -> None:
     resume = await swap_that_still_fetches(pair)
     assert await pair.b.read(FETCHED) == "old"
@@ -88,6 +90,7 @@ async def test_write_acknowledged_while_a_swap_fetches_survives(pair: Pair, vict
     await check_equal(pair)
 
 
+@in_both_cache_modes
 async def test_hole_acknowledged_while_a_swap_fetches_survives_the_sources_loss_of_power(pair: Pair) -> None:
     resume = await swap_that_still_fetches(pair)
     await pair.b.volume.unmap(0, REGION_BYTES)
@@ -97,6 +100,7 @@ async def test_hole_acknowledged_while_a_swap_fetches_survives_the_sources_loss_
     await check_equal(pair)
 
 
+@in_both_cache_modes
 async def test_data_read_after_swap_survives_power_loss_at_source(pair: Pair) -> None:
     """A host has already read the data at the new P-VOL, which has not failed."""
     resume = await swap_that_still_fetches(pair)
@@ -107,6 +111,7 @@ async def test_data_read_after_swap_survives_power_loss_at_source(pair: Pair) ->
     assert await pair.b.read(LEFT) == "left"
 
 
+@in_both_cache_modes
 async def test_flush_fails_while_acknowledged_data_is_only_at_unreachable_peer(
     pair: Pair,
 ) -> None:
@@ -122,6 +127,7 @@ async def test_flush_fails_while_acknowledged_data_is_only_at_unreachable_peer(
     await pair.b.volume.flush()
 
 
+@in_both_cache_modes
 async def test_create_without_copy_flushes_both_replicas(pair: Pair) -> None:
     for site in (pair.a, pair.b):
         assert await site.write(FETCHED, "the same")
@@ -133,17 +139,23 @@ async def test_create_without_copy_flushes_both_replicas(pair: Pair) -> None:
     await check_equal(pair)
 
 
+@in_both_cache_modes
 async def test_flush_at_s_vol_also_flushes_p_vol(pair: Pair) -> None:
     """A multipath host may write through one array and flush through the other."""
     pair.b.replica.unit.has_peer_paths = lambda: True
     await pair.mirror()
     assert await pair.a.write(FETCHED, "flushed at B")
     await pair.b.volume.flush()
+    pair.a.disk.volume.power_cut()
+    assert pair.a.stored(FETCHED) == "flushed at B"  # before a resync from B could restore it
+
+    pair.a.array.enable_auto_resync()  # which ends the fence after an unclean stop
     await pair.lose_power("a")
-    await pair.quiet()
+    await pair.until(PairState.PAIR)
     assert await pair.a.read(FETCHED) == "flushed at B"
 
 
+@with_write_cache
 async def test_flush_at_s_vol_does_not_deadlock_with_split(pair: Pair) -> None:
     pair.b.replica.unit.has_peer_paths = lambda: True
     await pair.mirror()
@@ -162,9 +174,10 @@ async def test_flush_at_s_vol_does_not_deadlock_with_split(pair: Pair) -> None:
         await pair.b.volume.flush()
 
 
-async def test_flush_missed_by_peer_fails_until_resync_at_fence_level_data() -> None:
+@in_both_cache_modes
+async def test_flush_missed_by_peer_fails_until_resync_at_fence_level_data(is_cached: bool) -> None:
     """Otherwise acknowledged data would be missing from the S-VOL, which another host may take over."""
-    async with Pair(FenceLevel.DATA, quorum=False) as pair:
+    async with Pair(FenceLevel.DATA, quorum=False).enable_write_cache(is_cached) as pair:
         await pair.mirror()
         assert await pair.a.write(FETCHED, "acknowledged")
         await pair.lose_power("b")
@@ -177,6 +190,7 @@ async def test_flush_missed_by_peer_fails_until_resync_at_fence_level_data() -> 
         assert pair.b.stored(FETCHED) == "acknowledged"
 
 
+@with_write_cache
 async def test_local_flush_that_fails_once_keeps_dirty_bits(pair: Pair) -> None:
     """The kernel reports a writeback error once and drops the data, so the next flush succeeds without it."""
 
@@ -193,7 +207,6 @@ async def test_local_flush_that_fails_once_keeps_dirty_bits(pair: Pair) -> None:
 @pytest.mark.parametrize("victim", "ab")
 async def test_a_hole_that_is_written_through_survives_a_loss_of_power(pair: Pair, victim: str) -> None:
     await pair.mirror()
-    pair.a.lu.is_write_through = True
     hosts = host(pair.a, "host", 1)
     assert await hosts.answer(write_cdb(0), block("old")) is GOOD
     assert await hosts.answer(WRITE_SAME_UNMAP, bytes(BLOCK)) is GOOD
@@ -202,6 +215,7 @@ async def test_a_hole_that_is_written_through_survives_a_loss_of_power(pair: Pai
     assert await pair.a.read(0) == await pair.b.read(0) == ""
 
 
+@in_both_cache_modes
 async def test_source_flushes_once_before_it_is_fetched_from(pair: Pair) -> None:
     await pair.arm()
     for region in range(4):
@@ -219,6 +233,7 @@ async def test_source_flushes_once_before_it_is_fetched_from(pair: Pair) -> None
     assert await asyncio.wait_for(pair.b.read(0), 5) == "region 0"
 
 
+@in_both_cache_modes
 async def test_write_in_flight_while_last_region_is_fetched_survives(pair: Pair) -> None:
     """The write starts during the fetch and may complete in PAIR, when B must be a valid resync source."""
     resume = await swap_that_still_fetches(pair)
@@ -238,6 +253,7 @@ async def test_write_in_flight_while_last_region_is_fetched_survives(pair: Pair)
     await check_equal(pair)
 
 
+@in_both_cache_modes
 async def test_write_that_the_source_missed_is_not_acknowledged(pair: Pair) -> None:
     resume = await swap_that_still_fetches(pair)
     pair.a.disk.volume.hold("write")
@@ -270,6 +286,7 @@ async def split_before_the_last_flush(pair: Pair) -> None:
     assert pair.b.stored(FETCHED) == "old"
 
 
+@with_write_cache
 async def test_swap_after_a_split_out_of_copy_does_not_discard_what_the_s_vol_has_lost(pair: Pair) -> None:
     await split_before_the_last_flush(pair)
     assert await pair.b.write(LEFT, "elsewhere")
@@ -281,6 +298,7 @@ async def test_swap_after_a_split_out_of_copy_does_not_discard_what_the_s_vol_ha
     await check_equal(pair)
 
 
+@with_write_cache
 async def test_swap_after_a_split_out_of_copy_fetches_what_the_s_vol_has_lost(pair: Pair) -> None:
     await split_before_the_last_flush(pair)
     await pair.b.do(PairVerb.SWAP_RESYNC)
@@ -289,6 +307,7 @@ async def test_swap_after_a_split_out_of_copy_fetches_what_the_s_vol_has_lost(pa
     await check_equal(pair)
 
 
+@in_both_cache_modes
 async def test_swap_after_split_in_pair_state_keeps_s_vol_writes(pair: Pair) -> None:
     await pair.mirror()
     assert await pair.a.write(FETCHED, "mirrored")
@@ -302,6 +321,7 @@ async def test_swap_after_split_in_pair_state_keeps_s_vol_writes(pair: Pair) -> 
     await check_equal(pair)
 
 
+@in_both_cache_modes
 async def test_group_swap_after_split_out_of_copy_is_rejected_as_both_written(group: Group) -> None:
     a = group.a.members["data"]
     b = group.b.members["data"]
