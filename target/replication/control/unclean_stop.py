@@ -21,7 +21,7 @@ from storage_model.pair.restart import has_peer_all_writes
 from storage_model.pair.timeouts import RESYNC_RETRY_SECONDS
 from storage_model.protocol.link_frames import Answer, FrameType, WriteFlag
 from storage_model.protocol.proposal_frames import Proposal
-from target.replication.control.pair import Pair, find_resync_objection
+from target.replication.control.pair import Pair
 from target.replication.control.restart import save_restart
 from target.replication.link.interface import LinkDown
 from target.replication.replica import failover_state
@@ -88,10 +88,10 @@ class SourceChoice:
 
     def _can_resync(self, p_vols: Sequence[Replica]) -> bool:
         """Return True if the records allow a resync from the S-VOLs, and no lasting obstacle would delay it."""
-        is_blocked = any(each.unit.is_busy() or find_resync_objection(each, is_source=False) for each in p_vols)
+        is_busy = any(each.unit.is_busy() for each in p_vols)
         is_connected = all(each.is_connected for each in self._replicas.members)
         is_complete = has_peer_all_writes([each.record for each in p_vols], p_vols[0].identity.serial)
-        return is_connected and is_complete and not is_blocked
+        return is_connected and is_complete and not is_busy
 
     async def _is_peer_intact(self, p_vols: Sequence[Replica]) -> bool:
         """Return True if the S-VOLs have all writes that they have acknowledged, and have now flushed them."""

@@ -416,13 +416,15 @@ async def test_source_of_an_interrupted_copy_stays_the_source() -> None:
         assert await resync(group) == {"new"} and group.b.members["log"].stored(2) == "split"
 
 
-@pytest.mark.parametrize("fault", ["flush fails", "flush hangs", "dirty mismatch"])
+@pytest.mark.parametrize("fault", ["flush fails", "flush hangs", "dirty mismatch", "sanitize"])
 async def test_killed_primary_serves_hosts_if_the_resync_from_its_peer_cannot_start(fault: str) -> None:
     async with written_group() as group:
         peer = group.b.members["log"]
         if fault == "dirty mismatch":
             await record_changes.save_mismatches(group.a.members["log"].replica, lambda _: ((0, REGION_BYTES),))
         await restart(group.a)
+        if fault == "sanitize":
+            group.a.members["data"].replica.unit.is_busy = lambda: True
         if fault == "flush fails":
             peer.disk.volume.fail("flush", MediumFailure("EIO"))
         if fault == "flush hangs":
