@@ -1,6 +1,7 @@
 """Scripted fault sequences for active/active pairs, which random seeds rarely produce, cause no violation."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
@@ -23,9 +24,9 @@ from tests.support.campaigns import sampled
 _ROLES = (PairRole.P_VOL, PairRole.S_VOL)
 
 
-def violations(script: Script, seed: int, *, uses_leases: bool = False) -> list[str]:
+def violations(script: Script, seed: int, *, uses_leases: bool = False, has_write_cache: bool = False) -> list[str]:
     features = Features((DATA,), is_active_active=True, uses_leases=uses_leases, has_shims=False, has_host_faults=False)
-    return run_seed(seed, features=features, script=script).violations
+    return run_seed(seed, features=replace(features, has_write_cache=has_write_cache), script=script).violations
 
 
 @pytest.mark.parametrize("seed", [0, 2])
@@ -90,13 +91,15 @@ def test_failed_flush_causes_no_stale_read_and_mirroring_resumes(seed: int) -> N
         arrays = cluster.sites.arrays
         cluster.set_think_time(0.03)
         for array in (*arrays, *reversed(arrays)):
-            array.disk.flush_fails = True
-            while array.disk.flush_fails or cluster.sites.is_failover_ready:  # noqa: ASYNC110 (time is virtual)
+            # A failed flush suspends nothing if it has covered only a write that the array can repeat.
+            while cluster.sites.is_failover_ready:
+                array.disk.flush_fails = True
                 await asyncio.sleep(0.005)
+            array.disk.flush_fails = False
             await asyncio.sleep(0.5)  # until both arrays know of the failure
             await cluster.wait_until_protected("mirroring did not resume after the failed flush")
 
-    assert violations(script, seed, uses_leases=seed % 2 == 1) == []
+    assert violations(script, seed, uses_leases=seed % 2 == 1, has_write_cache=seed >= 2) == []
 
 
 @pytest.mark.parametrize("role", _ROLES)
