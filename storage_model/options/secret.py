@@ -1,7 +1,6 @@
 """The Secret type, which keeps its value out of logs, and validation of secrets and their files."""
 
 import base64
-import codecs
 import hmac
 import re
 import struct
@@ -15,7 +14,7 @@ from storage_model.shell import format_command
 MIN_SECRET_BYTES = 12
 """96 bits. A shorter CHAP secret is too weak without IPsec (RFC 7143 §9.2.1)."""
 MAX_SECRET_BYTES = 255
-_BYTE_ORDER_MARKS = codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE
+_BYTE_ORDER_MARKS = b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"
 
 # The extended attribute system.posix_acl_access (linux/posix_acl_xattr.h): a version, then tag, permissions and ID.
 _ACL_HEADER = struct.pack("<I", 2)
