@@ -10,18 +10,16 @@ The functions block, and change nothing. They raise OSError, sqlite3.Error, or V
 import errno
 import json
 import os
-import shutil
-import sqlite3
 import struct
 import tomllib
 from collections.abc import Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple, TypeAlias
 
 from storage_model.checksum import crc32c
+from target.migrations.database_reading import open_read_only
 
 REGION_BYTES = 1 << 16
 METADATA_FILE = "metadata.sqlite"
@@ -64,14 +62,9 @@ def list_vault_volumes(state_dir: Path) -> dict[str, VaultVolume]:
 
 def read_catalog(state_dir: Path) -> tuple[str, list[Record]]:
     """Return the prefix of the names of the array's side files, and the records of its points, oldest first."""
-    # SQLite can read a write-ahead log only if it may write beside it.
-    with TemporaryDirectory(prefix="pairvol-") as scratch:
-        shutil.copyfile(state_dir / METADATA_FILE, copy := Path(scratch, METADATA_FILE))
-        with suppress(FileNotFoundError):
-            shutil.copyfile(state_dir / f"{METADATA_FILE}-wal", f"{copy}-wal")
-        with closing(sqlite3.connect(copy)) as database:
-            (identity,) = database.execute("SELECT identity FROM array").fetchone()
-            rows = database.execute("SELECT record FROM snapshot ORDER BY number, rowid").fetchall()
+    with closing(open_read_only(state_dir / METADATA_FILE)) as database:
+        (identity,) = database.execute("SELECT identity FROM array").fetchone()
+        rows = database.execute("SELECT record FROM snapshot ORDER BY number, rowid").fetchall()
 
     records = (json.loads(text) for (text,) in rows)
     return identity[:8], [each for each in records if each["kind"] == "recovery point"]

@@ -4,20 +4,19 @@ The functions block.
 """
 
 import logging
-import shutil
 import sqlite3
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from storage_model.errors import UserError, fix_for_file
+from target.migrations.database_reading import open_read_only
 from target.migrations.state import journal
 from target.migrations.state.conversion import StateConversion, WrittenConfiguration
 from target.migrations.state.steps import STATE_CHAIN, identify_unnumbered
 from target.state.metadata_database import RECREATE_HINT, describe_unusable
 from target.state.reserve import lending_reserve
-from target.volumes.two_pass_copy import has_log, leave_empty_log
+from target.volumes.two_pass_copy import leave_empty_log
 from target.volumes.volume_identity import write_volume_id
 
 log = logging.getLogger("pairvol.array")
@@ -127,21 +126,8 @@ def commit_conversion(state: StateConversion) -> None:
 
 @contextmanager
 def _open_read_only(state_dir: Path) -> Iterator[sqlite3.Connection]:
-    """Open the database, or an empty one if there is none, without creating or changing a file in the directory.
-
-    To read a log, SQLite would build its index in a mapped file, and get SIGBUS on a full disk.
-    """
-    path = state_dir.absolute() / METADATA_FILE
-    with ExitStack() as stack:
-        if not path.is_file():
-            uri = "file::memory:"
-        elif not has_log(path):
-            uri = f"{path.as_uri()}?immutable=1"
-        elif Path(f"{path}-shm").exists():
-            uri = f"{path.as_uri()}?mode=ro&readonly_shm=1"
-        else:  # no array is running, so a copy is consistent
-            directory = Path(stack.enter_context(TemporaryDirectory(prefix="pairvol-")))
-            for name in (METADATA_FILE, f"{METADATA_FILE}-wal"):
-                shutil.copyfile(state_dir / name, directory / name)
-            uri = (directory / METADATA_FILE).as_uri()
-        yield stack.enter_context(closing(sqlite3.connect(uri, uri=True)))
+    """Open the database, or an empty one if there is none, without creating or changing a file in the directory."""
+    path = state_dir / METADATA_FILE
+    database = open_read_only(path) if path.is_file() else sqlite3.connect(":memory:")
+    with closing(database):
+        yield database

@@ -47,16 +47,4 @@ def leave_empty_log(database: Path) -> None:
     """Recreate the write-ahead log that SQLite has deleted. An older one would roll the closed ``database`` back."""
     advance_mtimes([database])
     with suppress(OSError):
-        _locate_log(database).touch(mode=0o600)
-
-
-def has_log(database: Path) -> bool:
-    """Return True if the write-ahead log of ``database`` may have transactions."""
-    try:
-        return _locate_log(database).stat().st_size > 0
-    except OSError:
-        return False
-
-
-def _locate_log(database: Path) -> Path:
-    return Path(f"{database}-wal")
+        Path(f"{database}-wal").touch(mode=0o600)
