@@ -7,12 +7,17 @@ import os
 import socket
 from asyncio import BaseTransport
 from contextlib import suppress
+from pathlib import Path
 from struct import Struct
 
 from storage_model.options.address import peer_address
 
 SHIM_RUNTIME_DIRECTORY = "/run/pairvol-shim"
 """The directory that systemd gives to the user of ``pairvol-shim.service``, whose ID is chosen at each boot."""
+
+_ALL_USERS = 0xFFFFFFFF
+"""The number of IDs that the initial user namespace maps."""
+_DEFAULT_OVERFLOW_USER = 65534
 
 _NETLINK_SOCK_DIAG = 4
 _SOCK_DIAG_BY_FAMILY = 20
@@ -27,7 +32,7 @@ _REPLY = Struct("=xB62xII")  # struct inet_diag_msg: state, uid, inode
 
 
 def find_tcp_user(transport: BaseTransport) -> int | None:
-    """Return the ID of the user that has connected, or None if that is not an open socket of this machine."""
+    """Return the ID of the user at the other end, or None if that is no open socket of a user that is known here."""
     peer = transport.get_extra_info("peername")
     local = transport.get_extra_info("sockname")
     if not peer or not local:
@@ -52,7 +57,17 @@ def find_tcp_user(transport: BaseTransport) -> int | None:
     # A closed socket has no inode and appears as root's, although its data can still be read. If there is no such
     # connection, the kernel returns any listener on that port.
     state, user, inode = _REPLY.unpack_from(reply, _HEADER.size)
-    return int(user) if inode and state != _TCP_LISTEN else None
+    return int(user) if inode and state != _TCP_LISTEN and not _may_be_unmapped(user) else None
+
+
+def _may_be_unmapped(user: int) -> bool:
+    """Return True if this user namespace shows all the users that it does not map as ``user`` (user_namespaces(7))."""
+    try:
+        if user != int(Path("/proc/sys/kernel/overflowuid").read_bytes()):
+            return False
+        return sum(map(int, Path("/proc/self/uid_map").read_bytes().split()[2::3])) < _ALL_USERS
+    except OSError:  # /proc is restricted, as by ProcSubset=pid
+        return user == _DEFAULT_OVERFLOW_USER
 
 
 def is_own_user(user: int | None) -> bool:

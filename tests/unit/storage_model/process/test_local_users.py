@@ -71,3 +71,26 @@ def test_user_of_the_shims_service_is_trusted_only_while_it_runs(require_root, t
     os.chown(directory, OTHER_USER, OTHER_USER)
     assert is_own_or_shim_user(OTHER_USER)
     assert not is_own_or_shim_user(OTHER_USER + 1) and not is_own_or_shim_user(None)
+
+
+@pytest.mark.parametrize(("user", "expected"), [(65534, "None"), (1000, "1000")])
+def test_overflow_id_of_a_user_namespace_is_an_unknown_user(require_root, user, expected):
+    """All unmapped users have that ID there, so the own user cannot be told from them."""
+    program = """
+import socket, types
+from storage_model.process.local_users import find_tcp_user
+with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()):
+    connection, peer = listener.accept()
+    ends = {"peername": peer, "sockname": connection.getsockname()}
+    print(find_tcp_user(types.SimpleNamespace(get_extra_info=ends.get)))
+"""
+    command = ["unshare", f"--map-user={user}", sys.executable, "-c", program]
+    assert subprocess.run(command, check=True, capture_output=True, text=True).stdout.strip() == expected
+
+
+def test_nobody_is_a_known_user_outside_a_user_namespace(require_root):
+    with listen() as listener, socket.socket() as client, connecting_as(65534):
+        client.connect(listener.getsockname())
+        connection, transport = accept(listener)
+        with connection:
+            assert find_tcp_user(transport) == 65534
