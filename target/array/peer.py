@@ -18,6 +18,7 @@ from storage_model.pair.timeouts import (
     WRITE_INTENT_PERIOD_SECONDS,
 )
 from storage_model.process.listening_sockets import ListeningSockets, Purpose
+from storage_model.process.local_users import find_tcp_user, is_own_user
 from storage_model.process.version import VERSION
 from storage_model.protocol.hello_frames import (
     VERSIONS,
@@ -173,7 +174,22 @@ class Peer:
             add_history=self._admission.add_history,
             on_identity_refused=self._admission.on_identity_refused,
             on_release_announced=self.release.on_announced,
+            explain_wrong_user=self._explain_wrong_user,
             tls=tls,
+        )
+
+    def _explain_wrong_user(self, transport: asyncio.BaseTransport) -> str:
+        """Return the reason why the user at the other end of a connection without TLS is not the peer's, or ""."""
+        if not self._config.checks_peer_user:
+            return ""
+        user = find_tcp_user(transport)
+        if user is None:
+            return "the link has no TLS, and the user at its other end is unknown; give both sites certificates"
+        if is_own_user(user) or user == self._config.peer_uid:
+            return ""
+        return (
+            f"the link has no TLS, and user {user} is at its other end; if that user runs {self.sites.peer}, set"
+            f" peer_uid = {user} in [remote_copy] of {self.sites.of(self.link.hello.serial)}"
         )
 
     @cached_property

@@ -1,8 +1,8 @@
 """The refusal of a configuration that would offer lasting data to a network without a rule or a certificate."""
 
 from storage_model.errors import UserError
-from storage_model.options.address import Address, peer_address
 from target.configuration.config import ArrayConfig
+from target.configuration.remote_copy import is_local
 
 
 def check_exposure(config: ArrayConfig) -> None:
@@ -12,7 +12,7 @@ def check_exposure(config: ArrayConfig) -> None:
 
 
 def _check_portals(config: ArrayConfig) -> None:
-    portal = next((address for address, _ in config.tagged_portals if not _is_local(address)), None)
+    portal = next((address for address, _ in config.tagged_portals if not is_local(address)), None)
     volume = next((each for each in config.volumes if each.is_lasting), None)
     if config.access or portal is None or volume is None:
         return
@@ -26,19 +26,13 @@ def _check_portals(config: ArrayConfig) -> None:
 
 def _check_link(config: ArrayConfig) -> None:
     link = config.remote_copy
-    if link is None or link.tls is not None or link.key_pair is not None or link.insecure:
+    if link is None or not link.lacks_tls:
         return
 
     for key, address in (("listen", link.listen), ("peer", link.peer), ("second_peer", link.second_peer)):
-        if address is not None and not _is_local(address):
+        if address is not None and not is_local(address):
             raise UserError(
                 f"{link.origin.label(key)} = '{address}': without certificates, every machine could pose as the peer",
                 fix="set certificate_file, private_key_file and ca_file at both sites; or, on a network that only the"
                 " arrays can reach, set insecure = true",
             )
-
-
-def _is_local(address: Address) -> bool:
-    """Return True for loopback. Any name but localhost may come to resolve to a network."""
-    literal = peer_address(address.host)
-    return address.host == "localhost" if literal is None else literal.is_loopback

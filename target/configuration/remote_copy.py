@@ -5,7 +5,7 @@ from typing import Annotated, NamedTuple
 from msgspec import Meta
 
 from storage_model.errors import UserError
-from storage_model.options.address import Address
+from storage_model.options.address import Address, peer_address
 from target.configuration.schema import ADDRESS, NOT_A_KEY, OptionalPath, RecordedAs, Table
 from target.configuration.volumes import NAME
 from target.network.key_pair import KeyPair
@@ -46,6 +46,8 @@ class RemoteCopyConfig(Table, frozen=True, kw_only=True):
     """The CA that signed the peer's certificate, or the peer's self-signed certificate."""
     insecure: bool = False
     """Whether to allow a link beyond loopback without TLS. Every client that reaches it can then pose as the peer."""
+    peer_uid: Annotated[int, Meta(ge=0, le=0xFFFFFFFE)] | None = None
+    """The peer's user ID, for a link on loopback without TLS. Root and this array's user are always admitted."""
     key_pair: Annotated[KeyPair | None, NOT_A_KEY] = None
     """With ``trusted``, this replaces the three files if the link comes from the site record."""
     trusted: Annotated[str, NOT_A_KEY] = ""
@@ -61,6 +63,16 @@ class RemoteCopyConfig(Table, frozen=True, kw_only=True):
             return None
         return LinkTlsConfig(self.certificate_file, self.private_key_file, self.ca_file)
 
+    @property
+    def lacks_tls(self) -> bool:
+        """True if the link has no TLS, and ``insecure`` does not accept that."""
+        return self.tls is None and self.key_pair is None and not self.insecure
+
+    @property
+    def checks_peer_user(self) -> bool:
+        """True if only the user at the other end of a connection identifies the peer."""
+        return self.lacks_tls and all(map(is_local, (self.listen, *self.peer_addresses)))
+
     def check(self) -> None:
         keys = LinkTlsConfig._fields
         missing = [key for key in keys if getattr(self, key) is None]
@@ -74,3 +86,9 @@ class RemoteCopyConfig(Table, frozen=True, kw_only=True):
         """Raise UserError if ``peer_serial`` is ``serial``, the array's own number."""
         if self.peer_serial == serial:
             raise UserError(f"{self.origin.label('peer_serial')} = {serial!r} must be {_PEER_SERIAL.description}")
+
+
+def is_local(address: Address) -> bool:
+    """Return True for loopback. Any name but localhost may come to resolve to a network."""
+    literal = peer_address(address.host)
+    return address.host == "localhost" if literal is None else literal.is_loopback

@@ -116,7 +116,8 @@ class LinkTransport:
     array refuses the identity of the other. ``on_release_announced`` receives the peer's release when the link comes
     up, and when a handshake fails while it is down.
 
-    Without ``tls``, any client that can reach the port and knows the serial numbers can impersonate the peer.
+    Without ``tls``, any client that knows the serial numbers can impersonate the peer, unless ``explain_wrong_user``
+    returns a reason to reject its connection.
     """
 
     on_other_protocol: Callable[[socket.socket], None] | None = None
@@ -146,12 +147,14 @@ class LinkTransport:
         add_history: Callable[[Hello], Hello] = lambda hello: hello,
         on_identity_refused: Callable[[Hello], None] = lambda hello: None,
         on_release_announced: Callable[[Release], None] = lambda release: None,
+        explain_wrong_user: Callable[[asyncio.BaseTransport], str] = lambda transport: "",
         tls: LinkTls | None = None,
         sockets: ListeningSockets | None = None,
     ) -> None:
         self.hello = hello
         self.sites = sites or SiteNames()
         self.tls = tls
+        self.explain_wrong_user = explain_wrong_user
         self.peer_certificate = b""
         """The certificate that the peer presented in the latest handshake, in DER format; empty without TLS."""
         self.probe = LinkProbe(self._open_probe if self.is_dialer else None, self.send)
