@@ -85,6 +85,11 @@ def _parse_sectors(sectors: Buffer) -> Iterator[tuple[int, int, bytes]]:
     return iter_unpack(f"{_SECTOR_HEADER.format}{len(_NO_BITS)}s", sectors)
 
 
+def is_zeros(data: Buffer | None) -> bool:
+    """Return True if a region's data is all zeros, which a side file records without storing them."""
+    return data is not None and _ZERO_REGION.startswith(data)
+
+
 def list_runs(regions: Iterable[int]) -> Iterator[range]:
     """Group ascending region numbers into runs of adjacent ones."""
     for _, group in groupby(enumerate(regions), lambda pair: pair[1] - pair[0]):
@@ -255,8 +260,7 @@ class SideFile:
         entries = dict.fromkeys(regions, (_LOST, 0))
         intact = {region: data for region, data in regions.items() if data is not None}
         for region, data in intact.items():
-            is_zeros = _ZERO_REGION.startswith(data)
-            entries[region] = (_ZEROS, 0) if is_zeros else (_DATA, checksum.crc32c(data, region & 0xFFFFFFFF))
+            entries[region] = (_ZEROS, 0) if is_zeros(data) else (_DATA, checksum.crc32c(data, region & 0xFFFFFFFF))
 
         for run in list_runs(region for region, (kind, _) in entries.items() if kind == _DATA):
             data = intact[run.start] if len(run) == 1 else b"".join(map(intact.__getitem__, run))

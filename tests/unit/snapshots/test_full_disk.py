@@ -54,8 +54,9 @@ async def test_write_fails_until_a_snapshot_is_deleted(kind: SnapshotKind) -> No
 
 
 async def test_cause_of_the_failing_writes_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
-    bench = await make_bench()
-    bench.store.is_full = True
+    await (bench := SmallDisk()).start_with(0)
+    with patch.object(bench.store, "check_space"):
+        await bench.create("s")
     for _ in range(2):
         with pytest.raises(SpaceExhausted):
             await bench.volume.write(REGION_BYTES, block(4))
@@ -99,3 +100,34 @@ async def test_quota_that_fails_the_flush_of_concurrent_copies_costs_no_snapshot
     assert list(map(type, outcomes)) == 2 * [SpaceExhausted] and clear_lost_writes.call_count == 1
     await bench.check_volume_works()
     assert bench.states == ["valid", "valid"]
+
+
+async def start_full_with_zeros() -> SmallDisk:
+    """Return a volume whose snapshot has no space, and whose regions 1 and 2 are a hole and written zeros."""
+    await (bench := SmallDisk()).start_with(1)
+    await bench.volume.unmap(REGION_BYTES, REGION_BYTES)
+    await bench.volume.write(2 * REGION_BYTES, bytes(REGION_BYTES))
+    await bench.create("s")
+    await bench.volume.write(3 * REGION_BYTES, block(1))
+    return bench
+
+
+async def test_write_into_zeros_needs_no_space() -> None:
+    bench = await start_full_with_zeros()
+    for region in (1, 2):
+        await bench.volume.write(region * REGION_BYTES, block(1))
+        assert await bench.read(1, region * REGION_BYTES) == block(0)
+
+
+async def test_write_into_zeros_succeeds_although_it_shares_its_copy_with_a_write_that_lacks_space() -> None:
+    bench = await start_full_with_zeros()
+    writes = (bench.volume.write(region * REGION_BYTES, block(1)) for region in (0, 1))
+    with_data, with_zeros = await asyncio.gather(*writes, return_exceptions=True)
+    assert isinstance(with_data, SpaceExhausted) and with_zeros is None
+    assert [await bench.read(1, region * REGION_BYTES) for region in (0, 1)] == [block(9), block(0)]
+
+
+async def test_write_across_zeros_and_data_still_needs_space() -> None:
+    bench = await start_full_with_zeros()
+    with pytest.raises(SpaceExhausted):
+        await bench.volume.write(REGION_BYTES - 512, block(1) * 2)
