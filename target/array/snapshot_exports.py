@@ -7,14 +7,15 @@ The writes to an export have a quota, and stop early enough to leave space for t
 """
 
 import logging
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
 from storage_model.errors import UserError
 from storage_model.shell import format_command
-from storage_model.snapshot import SnapshotExport, SnapshotRecord
+from storage_model.snapshot import SnapshotExport, SnapshotRecord, describe_suspicion
 from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent, MediumFailure
 from target.configuration.volumes import VolumeConfig
 from target.runtime.background_tasks import gather_all
@@ -36,19 +37,26 @@ HIGHEST_EXPORT_LUN = 254
 class ExportedVolume(Volume):
     """The ``Volume`` of the snapshot ``record``. It is writable if it has an ``overlay``, which it does not own.
 
-    After :meth:`end`, every operation raises ``SnapshotLost``, including the reads in flight.
+    After :meth:`end`, every operation raises ``SnapshotLost``, including the reads in flight. Reads also raise
+    ``MediumFailure`` while ``find_suspicion`` returns a reason why the snapshot may have wrong data.
     """
 
     size_bytes: int
 
     def __init__(
-        self, record: SnapshotRecord, block_length: int, snapshots: VolumeSnapshots, overlay: ExportOverlay | None
+        self,
+        record: SnapshotRecord,
+        block_length: int,
+        snapshots: VolumeSnapshots,
+        overlay: ExportOverlay | None,
+        find_suspicion: Callable[[], str],
     ) -> None:
         self.size_bytes = record.size_bytes
         self.block_length = block_length
         self._number = record.number
         self._snapshots = snapshots
         self._overlay = overlay
+        self._find_suspicion = find_suspicion
         self._has_ended = False
 
     def end(self) -> None:
@@ -57,6 +65,11 @@ class ExportedVolume(Volume):
     def _check_exported(self) -> None:
         if self._has_ended:
             raise SnapshotLost("the export has ended")
+
+    def _check_readable(self) -> None:
+        self._check_exported()
+        if suspicion := self._find_suspicion():
+            raise MediumFailure(f"the snapshot needs pairvol volume accept --same-data, because {suspicion}")
 
     def _require_overlay(self) -> ExportOverlay:
         self._check_exported()
@@ -70,7 +83,7 @@ class ExportedVolume(Volume):
             data = await self._snapshots.read(self._number, offset_bytes, length_bytes)
         else:
             data = await self._overlay.read(offset_bytes, length_bytes)
-        self._check_exported()
+        self._check_readable()
         return data
 
     async def block_status(
@@ -81,7 +94,7 @@ class ExportedVolume(Volume):
             extents = await self._snapshots.block_status(self._number, offset_bytes, length_bytes)
         else:
             extents = await self._overlay.block_status(offset_bytes, length_bytes, limit=1)
-        self._check_exported()
+        self._check_readable()
         first = extents[0]
         length = extents[0].length_bytes // self.block_length * self.block_length
         # An overlay's file can have smaller blocks than the volume.
@@ -226,11 +239,17 @@ class SnapshotExports:
             if not export.is_writable or volume.filter.chain.overlays.get(record.number) is not None:
                 yield _Source(export, volume.filter.chain), record
 
+    def _find_suspicion(self, number: int) -> str:
+        """Return the reason why a snapshot needs acceptance, or "". Any of its volumes counts, as for a new export."""
+        return describe_suspicion(self._snapshots.table.list_records(number=number))
+
     def _serve(self, source: _Source, record: SnapshotRecord) -> None:
         """Create the LU of an export, which only the export's host can see."""
         export, snapshots = source
         origin = self._volumes[record.volume]
-        volume = ExportedVolume(record, origin.filter.block_length, snapshots, snapshots.overlays.get(record.number))
+        overlay = snapshots.overlays.get(record.number)
+        find_suspicion = partial(self._find_suspicion, record.number)
+        volume = ExportedVolume(record, origin.filter.block_length, snapshots, overlay, find_suspicion)
 
         self._served[source] = volume
         self._server.nexuses.private_luns[export.lun] = export.host

@@ -235,7 +235,7 @@ async def export(below):
         number = await snapshots.create(["v"], "v", "s")
         await snapshots.export(number, {"v": SnapshotExport("host", 1, "serial", USED_BYTES)})
         (record,) = snapshots.table.list_records()
-        yield ExportedVolume(record, below.block_length, volume.chain, volume.chain.overlays.get(number))
+        yield ExportedVolume(record, below.block_length, volume.chain, volume.chain.overlays.get(number), lambda: "")
         assert await volume.chain.read(number, 0, USED_BYTES) == await _read_used(below) == before
 
 

@@ -6,10 +6,14 @@ import subprocess
 import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from storage_model.snapshot import SnapshotExport
+from storage_model.volume import MediumFailure
 from target.api.health_report import Kind
 from target.api.site_facts import ReadFailure, SiteFacts, VolumeFacts
 from target.array import store_stamps
@@ -67,6 +71,33 @@ async def test_foreign_write_makes_the_snapshots_suspect_and_ends_the_backup_his
         await shell(script, tmp_path / "v.img")
         await wait_until(lambda: is_suspect(array), what="the suspicion")
         assert array.volumes["v"].content.record.was_emptied
+
+
+@pytest.mark.parametrize("quota_bytes", [0, SIZE_BYTES], ids=["read-only", "writable"])
+@pytest.mark.parametrize("script", [DD, "touch -m $0"])
+async def test_existing_export_fails_its_reads_until_the_snapshot_is_accepted(
+    tmp_path: Path, script: str, quota_bytes: int
+) -> None:
+    async with with_snapshot(tmp_path) as array:
+        number = array.snapshots.table.list_records()[0].number
+        await array.snapshots.export(
+            number, {"v": SnapshotExport("iqn.2026-11.org.example:b", 1, "0" * 32, quota_bytes)}
+        )
+        export = array.server.logical_units[1].volume
+
+        await shell("cat $0 >/dev/null; : <>$0; touch $0", tmp_path / "v.img")
+        await settle(array)
+        assert bytes(await export.read(0, len(OLD))) == OLD
+
+        await shell(script, tmp_path / "v.img")
+        await wait_until(lambda: is_suspect(array), what="the suspicion")
+        for operation in (export.read, export.block_status):
+            with pytest.raises(MediumFailure, match="volume accept --same-data"):
+                await operation(0, len(OLD))
+        assert bytes(await array.units[0].volume.read(0, len(OLD))) == OLD
+
+        await array.snapshots.table.update([(number, "v")], partial(replace, is_suspect=False))
+        assert bytes(await export.read(0, len(OLD))) == OLD
 
 
 async def is_reported(state: Path) -> bool:

@@ -43,7 +43,7 @@ class Bench:
 
     def open_export(self) -> ExportedVolume:
         chain = self.live.chain
-        return ExportedVolume(self.snapshots.table.list_records()[0], 512, chain, chain.overlays.get(1))
+        return ExportedVolume(self.snapshots.table.list_records()[0], 512, chain, chain.overlays.get(1), lambda: "")
 
     async def lose_power(self) -> None:
         for file in (self.base, *self.store.files.values()):
