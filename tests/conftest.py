@@ -12,6 +12,7 @@ import importlib
 import os
 import shutil
 import signal
+import tempfile
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from types import ModuleType
@@ -44,11 +45,19 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     _reset_signals()
+    _isolate_state_home(config)
     _configure_hypothesis(100 if config.getoption("system") else SAMPLE_PERCENT)
     if config.getoption("fork_server") or not config.getoption("system"):
         server = ForkServer()
         processes.spawn = server.spawn
         config.add_cleanup(server.close)
+
+
+def _isolate_state_home(config: pytest.Config) -> None:
+    """Keep the target names of test arrays out of the user's home, where they would also affect later runs."""
+    directory = tempfile.TemporaryDirectory(prefix="pairvol-state-")
+    os.environ["XDG_STATE_HOME"] = directory.name
+    config.add_cleanup(directory.cleanup)
 
 
 def _configure_hypothesis(examples: int) -> None:

@@ -30,7 +30,12 @@ def default_state_dir() -> Path:
         return Path(configured).absolute()
     if os.geteuid() == 0:
         return SYSTEM_STATE_DIR
-    return Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"), "pairvol")
+    return user_state_home() / "pairvol"
+
+
+def user_state_home() -> Path:
+    """Return $XDG_STATE_HOME, else ~/.local/state."""
+    return Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"))
 
 
 def default_witness_dir() -> Path:

@@ -22,6 +22,7 @@ from storage_model.process.log_rate_limit import SESSION_LOG_BURSTS, RateLimited
 from target.api.array_report import ArrayReport
 from target.api.health_report import Health
 from target.api.protocol import JsonObject
+from target.array import image_names
 from target.array.health_source import HealthSource
 from target.array.host_paths import REPORT_HOST_PATHS, HostPathsReport, summarise_paths
 from target.array.portals import list_portals_for_peer
@@ -31,7 +32,7 @@ from target.array.restore import Restores
 from target.array.storage import Storage
 from target.array.verify_schedule import VerifySchedule
 from target.array.volumes import ServedVolumes
-from target.configuration.array_identity import default_iqn, iqn_from_images
+from target.configuration.array_identity import default_iqn
 from target.configuration.config import ArrayConfig
 from target.configuration.credentials import Secrets, load_configured_witness, load_secrets
 from target.configuration.portals import PortalGroupConfig, all_portal_groups
@@ -82,7 +83,8 @@ class Array:
         should_wait_for_ports: bool = True,
     ) -> None:
         serial = storage.metadata.serial
-        self._is_named_after_images = not (config.iqn or storage.is_durable)
+        self.is_named_after_images = not (config.iqn or storage.is_durable)
+        """True if the target name depends on the volumes, because neither the configuration nor a record has it."""
         config = replace(config, serial=serial, iqn=config.iqn or default_iqn(serial))
         self.storage = storage
         self.secrets = secrets
@@ -243,8 +245,8 @@ class Array:
             if self.events is not None:
                 self.events.start()
             await self.volumes.start(self.peer)
-            if self._is_named_after_images:
-                self._name_after_images()
+            if self.is_named_after_images:
+                await self._name_after_images()
             if self.peer is not None:
                 await self.peer.prepare()
                 await self.peer.start()
@@ -274,14 +276,9 @@ class Array:
         if self.storage.state_dir is not None and not await probe_addresses(addresses):
             self.sockets.has_address.clear()
 
-    def _name_after_images(self) -> None:
-        """Replace the default target name with one that depends on the stores, which have their WWIDs only once open.
-
-        A volume in memory has a new WWID at each start. Ceph gateways keep their names when an image is added.
-        """
-        images = [each for each in self.volumes.values() if each.backend.is_persistent and each.config.rbd is None]
-        names = {each.config.lun: each.wwid + each.backend.edition.name for each in images}
-        iqn = iqn_from_images(self.config.serial, names)
+    async def _name_after_images(self) -> None:
+        """Replace the default target name with one under which no LUN has had another disk."""
+        iqn = await image_names.choose_iqn(self.config, self.volumes.values())
         self.volumes.set_config(replace(self.config, iqn=iqn))
         self.server.target_iqn = iqn
         self.portal.target = _describe_target(self.config)

@@ -40,8 +40,7 @@ def default_iqn(serial: str) -> str:
 def iqn_from_images(serial: str, wwids_by_lun: Mapping[int, str]) -> str:
     """Return the default target name of an array that has no state directory, and serves stores with these WWIDs.
 
-    Such an array cannot remember which host has used which disk. A host logs in again by itself after a restart, and
-    would write its cache to whatever the LUN has then. With other images, the name differs, and so that login fails.
+    Each set of images has its own name. ``target.state.target_names`` decides whether an earlier name can stay.
     """
     images = [f"{lun}={wwid}" for lun, wwid in sorted(wwids_by_lun.items())]
     return default_iqn(_hash_to_digits(serial, *images) if images else serial)

@@ -65,6 +65,30 @@ async def test_unnamed_array_has_another_iqn_for_another_image_at_the_same_path(
 
 
 @pytest.mark.slow
+async def test_unnamed_array_keeps_its_iqn_for_another_lun_and_records_those_of_a_reload(tmp_path: Path) -> None:
+    config = tmp_path / "array.toml"
+    portal = f"127.0.0.1:{free_port()}"
+
+    def configure(*names: str) -> None:
+        volumes = [f'[[volumes]]\nname = "{name}"\nfile = "{name}.img"\nsize = "1MiB"\n' for name in names]
+        luns = [f"{volume}lun = {lun}\n" for lun, volume in enumerate(volumes)]
+        config.write_text(f'[array]\nportals = ["{portal}"]\n' + "".join(luns))
+
+    async def serve(*names: str, reloaded: tuple[str, ...] = ()) -> str:
+        configure(*names)
+        async with running_array(tmp_path, "--config", str(config)) as array:
+            if reloaded:
+                configure(*reloaded)
+                os.kill(array.process.pid, signal.SIGHUP)
+                await wait_until(lambda: "configuration reloaded" in array.log, what="the reload")
+            return array.iqn
+
+    first = await serve("a")
+    assert await serve("a", "b", reloaded=("a", "b", "c")) == first
+    assert await serve("a", "b", "d") != first
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", ["thin", "write-protected"])
 async def test_unnamed_array_has_another_iqn_for_an_image_that_was_overwritten_in_place(
     tmp_path: Path, setting: str
