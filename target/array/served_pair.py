@@ -233,8 +233,20 @@ class ServedPair:
             return None
 
         if hold.is_brief:
-            return Offline(AscAscq.LOGICAL_UNIT_NOT_READY_OPERATION_IN_PROGRESS, wait=contact.started.wait)
+            code = AscAscq.LOGICAL_UNIT_NOT_READY_OPERATION_IN_PROGRESS
+            return Offline(code, wait=contact.started.wait, may_get_wwid=replica.record.is_blank)
         return Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED)
+
+    def lacks_wwid(self, *, is_managed: bool) -> bool:
+        """Return True if the pair is known to exist, but the replica has no record of it, and so another WWID.
+
+        The evidence is the peer's list of pairs, the store's marker, or a predecessor at the witness. A managed site
+        that has never reached its peer has pairs only if it replaces a lost one.
+        """
+        replica = self.control.replica
+        hold = self.peer.first_contact.hold
+        is_replacement = hold is Hold.PREDECESSOR or (is_managed and hold in (Hold.STARTING, Hold.REQUIRED))
+        return replica.record.is_blank and (replica.is_quarantined or is_replacement)
 
     async def configure(self, config: PairConfig) -> None:
         """Take the new settings of ``config`` and the write cache, which come into force once the peer has them too."""

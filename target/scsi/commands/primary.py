@@ -144,7 +144,7 @@ async def report_luns(context: CommandContext) -> TaskOutcome:
         raise invalid_field(2)
     if allocation_length < 16:
         raise invalid_field(6)
-    luns = [] if cdb[2] == 0x01 else sorted(context.server.nexuses.visible_units(context.task.nexus))
+    luns = [] if cdb[2] == 0x01 else context.server.nexuses.list_luns(context.task.nexus)
     context.lu.unit_attentions.clear(context.task.nexus, AscAscq.REPORTED_LUNS_DATA_HAS_CHANGED)
     return context.data_in(pages.report_luns(luns), allocation_length)
 

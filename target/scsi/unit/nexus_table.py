@@ -32,6 +32,10 @@ class NexusTable:
                 return MaskedUnits(self.logical_units, mask.luns)
         return self.logical_units
 
+    def list_luns(self, nexus: ITNexus) -> list[int]:
+        """Return the LUNs that REPORT LUNS shows to the nexus, in ascending order."""
+        return sorted(lun for lun, unit in self.visible_units(nexus).items() if not unit.is_hidden)
+
     def get_allowed_luns(self, nexus: ITNexus) -> InitiatorLuns:
         """Return the LUNs that the nexus may see, whether or not they have an LU."""
         mask = self.masks.get(nexus, NO_RULES)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from initiator_shim.named_commands import build_command
 from initiator_shim.pair_client import PairCommandFailed
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
@@ -22,6 +23,7 @@ from tests.support.witness_process import WitnessProcess
 
 DATA = PairSpec("data", size="2MiB")
 NEEDS_OPERATOR = (2, 0x0403)
+NO_LUN = (5, 0x2500)
 RECORD = b"precious".ljust(BLOCK, b".")
 
 
@@ -62,12 +64,33 @@ async def test_resync_rebuilds_a_lost_site_and_keeps_the_reservation(tmp_path: P
         assert (await cli(survivor.port, *resync))[0] != 0
         shutil.rmtree(lost.state)
         await lost.start()
-        assert sense_of(await lost.read(0, 7)) == NEEDS_OPERATOR
+        assert sense_of(await lost.read(0, 7)) == NO_LUN
         await wait_for_output(partial(cli, survivor.port, "status"), " ".join(("pairvol", *resync)))
         assert (await cli(survivor.port, *resync, "--wait"))[0] == 0
         await arrays.mirroring()
-        assert (await lost.read(0, 7)).data_in == RECORD, "a session that never read the interim WWID continues"
+        assert (await lost.read(0, 7)).data_in == RECORD, "a session from before the handshake continues"
         assert (await equal_tables(arrays), await read_wwid(lost)) == before
+
+
+@pytest.mark.slow
+async def test_rebuilt_array_delays_its_wwid_for_the_first_contact_and_then_hides_the_lun(tmp_path: Path) -> None:
+    async with HandWrittenSites(tmp_path, [DATA]) as arrays:
+        await arrays.create()
+        await arrays.b.kill()
+        shutil.rmtree(arrays.b.state)
+        arrays.cable.cut(CutMode.RESET)
+        await arrays.b.start()
+        await arrays.b.session.execute(0, *build_command("INQUIRY", page_code=0x83, read=255))
+        assert "the state directory is new" in arrays.b.log
+
+        arrays.cable.restore()
+        await wait_until(lambda: "has no record of the pair" in arrays.b.log, what="the peer's answer")
+
+        async def is_hidden() -> bool:
+            luns = await arrays.b.session.execute(0, *build_command("REPORT LUNS", read=256))
+            return bytes(luns.data_in) == bytes(8)
+
+        await wait_until(is_hidden, what="an empty list of LUNs")
 
 
 @pytest.mark.slow
@@ -124,20 +147,20 @@ async def test_rebuilt_array_serves_nothing_until_it_is_paired_again(tmp_path: P
         if evidence == "file":
             arrays.cable.cut(CutMode.RESET)
         await arrays.a.start()
-        assert sense_of(await arrays.a.write(0, 7, RECORD)) == NEEDS_OPERATOR
+        assert sense_of(await arrays.a.write(0, 7, RECORD)) == NO_LUN
         await wait_until(lambda: "has no record of the pair" in arrays.a.log, what="the reason in the log")
         arrays.cable.cut(CutMode.RESET)
         await arrays.a.stop()
         await arrays.a.start()
-        assert sense_of(await arrays.a.read(0, 7)) == NEEDS_OPERATOR
+        assert sense_of(await arrays.a.read(0, 7)) == NO_LUN
         await arrays.b.control(0, PairOut.DELETE, PairOption.FORCE)
         await arrays.restore_link()
         assert arrays.a.session is not None
         arrays.a.session.close()  # the delete can change the WWID, after which the old nexus is rejected for that
         arrays.a.session = await arrays.a.connect("iqn.2026-11.org.pairvol:new-host")
-        assert sense_of(await arrays.a.read(0, 7)) == NEEDS_OPERATOR
         for array, options in ((arrays.a, PairOption.NONE), (arrays.b, PairOption.REMOTE_P_VOL)):
             assert await create_refusal(array, options | PairOption.OVERWRITE) is Refusal.RECORD_LOST
+        assert sense_of(await arrays.a.read(0, 7)) == NEEDS_OPERATOR
         await arrays.b.control(0, PairOut.CREATE, PairOption.OVERWRITE)
         await arrays.mirroring()
         assert arrays.a.file("data")[7 * BLOCK : 8 * BLOCK] == RECORD
@@ -173,9 +196,9 @@ async def test_witness_reveals_a_rebuilt_array_whose_pairs_are_added_by_reloads(
             await a.start()
             await reload(a, *sections)
             await wait_until(lambda: "the witness knows an earlier array" in a.log, what="the reason in the log")
-            assert sense_of(await a.write(7, 0, RECORD)) == NEEDS_OPERATOR
+            assert sense_of(await a.write(7, 0, RECORD)) == NO_LUN
             assert "not reloaded" not in await reload(a, VOLUME.format(4), *sections[1:])
-            assert sense_of(await a.write(7, 0, RECORD)) == NEEDS_OPERATOR
+            assert sense_of(await a.write(7, 0, RECORD)) == NO_LUN
 
 
 async def create_refusal(array: ArrayUnderTest, options: PairOption) -> Refusal | None:

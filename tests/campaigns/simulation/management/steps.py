@@ -36,7 +36,7 @@ async def query(world: World, command: str, site: str = "berlin") -> Any:
     return json.loads((await world.pairvol(f"{command} --json", site)).output)
 
 
-async def _log_in(world: World, site: str, host: HostSettings | None) -> IscsiSession:
+async def log_in(world: World, site: str, host: HostSettings | None) -> IscsiSession:
     """Open another session of ``host`` at the portal of ``site``, or else one of the administrator."""
     isid = b"\x80" + os.urandom(5)
     if host is None:
@@ -55,7 +55,7 @@ async def _transfer(
     """Write ``data`` to a volume, or read it. Return None if the array refuses that."""
 
     async def run() -> bytes | None:
-        session = await _log_in(world, site, host)
+        session = await log_in(world, site, host)
         found = b""
         try:
             for start in range(0, SIZE_BYTES, _STEP_BYTES):

@@ -108,6 +108,8 @@ class Site:
         self._world = world
         self._should_stop = asyncio.Event()
         self.array: Array
+        self.joins: JoinService
+        """The array's service for joins, which does not listen."""
         self.process: Process
         self._main: asyncio.Task[None] | None = None
 
@@ -236,7 +238,7 @@ class World(Environment):
         replacements = (
             (HealthMonitor, "start", start_health),  # with real files, it can run
             (VerifySchedule, "start", VerifySchedule.start),
-            (JoinService, "start", _do_nothing),  # it would peek at a real socket
+            (JoinService, "start", lambda service: self._keep_join_service(service)),  # it would peek at a real socket
             (listener_probe, "_probe", lambda *arguments: None),  # it would bind a real socket
             (IscsiPortal, "start_unix_socket", _listen_on_iscsi_socket),
             (ApiServer, "listen_on_admin_socket", _listen_on_admin_socket),
@@ -271,6 +273,9 @@ class World(Environment):
         process = PROCESS.get()
         assert process is not None
         return self.machines[process.name]
+
+    async def _keep_join_service(self, service: JoinService) -> None:
+        self._current_site.joins = service
 
     def _open_witness(self) -> object:
         return self.etcd.seen_by(self._current_site.machine.name)
@@ -346,10 +351,6 @@ def _report_constant_space(statvfs: Callable[[Path], os.statvfs_result], path: P
 
 def _ignore_synchronous(action: int, name: str | None, *details: str | None) -> int:
     return sqlite3.SQLITE_IGNORE if (action, name) == (sqlite3.SQLITE_PRAGMA, "synchronous") else sqlite3.SQLITE_OK
-
-
-async def _do_nothing(_: object) -> None:
-    pass
 
 
 async def _listen_on_iscsi_socket(portal: IscsiPortal, path: Path) -> None:
