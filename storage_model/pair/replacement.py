@@ -67,6 +67,7 @@ def with_empty_peer(record: PairRecord, serials: tuple[str, str], *, rebuild: bo
         is_clean=False,
         disk_failed=tuple(each for each in record.disk_failed if each == serial),
         mismatches=(),
+        changed_stores=(),
     )
 
 

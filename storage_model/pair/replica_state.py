@@ -5,6 +5,7 @@ independent, like DRBD's role, disk state and replication state. The read and wr
 that ``target.replication.data_path.host_access`` has admitted; that check can also reject a command that has a path.
 """
 
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
@@ -155,7 +156,9 @@ class ReplicaState:
     confirms_reads: bool
     """True if a read is valid only once it is known that the peer has not continued alone."""
     withheld: Extents
-    """The mismatches that hosts must not read from this S-VOL, because the P-VOL has other data there."""
+    """The mismatches that hosts must not read from this replica, because the peer's data counts there."""
+    changed_serial: str
+    """The array whose replica is wrong at the mismatches, because only it has had a foreign write; otherwise ""."""
     can_read_locally: bool
     """True if a read of any range needs no further check."""
     can_read_by_lease: bool
@@ -174,12 +177,14 @@ def compute_replica_state(
     has_group_disk_fault: bool = False,
     is_unchecked: bool = False,
     reported_mismatches: Extents = (),
+    reported_changes: Collection[str] = (),
 ) -> ReplicaState:
     """Return the state of the replica at the array ``identity.serial``.
 
     The keyword arguments are the inputs that are not stored: whether the local volume currently reports lost writes,
     whether the disk of any P-VOL in the consistency group has failed, and whether a reopened store is being checked.
-    The first two affect only the read mode. ``reported_mismatches`` are the peer's, which may not be saved here yet.
+    The first two affect only the read mode. ``reported_mismatches`` and ``reported_changes`` are the peer's
+    ``mismatches`` and ``changed_stores``, which may not be saved here yet.
     """
     serial = identity.serial
     role = record.committed.role_at(serial)
@@ -212,8 +217,12 @@ def compute_replica_state(
         is_at_risk = record.prepared is not None or has_group_disk_fault or has_unrecorded_loss or not is_usable
         read = ReadMode.RECHECK if is_at_risk else ReadMode.LOCAL
 
-    # An operator who has opened a split S-VOL to hosts expects it to differ from the P-VOL.
-    withholds = role is PairRole.S_VOL and not record.is_s_vol_open
+    # A mismatch is withheld at the only replica that has had a foreign write, and otherwise at the S-VOL. An operator
+    # who has opened a split S-VOL to hosts expects it to differ from the P-VOL.
+    changed = {*record.changed_stores, *reported_changes}
+    changed_serial = changed.pop() if len(changed) == 1 else ""
+    is_wrong = changed_serial == serial if changed_serial else role is PairRole.S_VOL
+    withholds = is_wrong and not (role is PairRole.S_VOL and record.is_s_vol_open)
     withheld = merge_extents([*record.mismatches, *reported_mismatches]) if withholds else ()
 
     return ReplicaState(
@@ -229,6 +238,7 @@ def compute_replica_state(
         may_use_leases=settings.uses_leases or (prepared_settings is not None and prepared_settings.uses_leases),
         confirms_reads=read in (ReadMode.LEASE, ReadMode.CONFIRM),
         withheld=withheld,
+        changed_serial=changed_serial,
         can_read_locally=read is ReadMode.LOCAL and not withheld,
         can_read_by_lease=read is ReadMode.LEASE and not withheld,
     )

@@ -2,7 +2,7 @@
 
 import struct
 from collections.abc import Sequence
-from enum import IntFlag
+from enum import IntEnum, IntFlag
 from itertools import pairwise
 
 from msgspec.structs import force_setattr
@@ -35,10 +35,21 @@ class CopyReport(Payload, frozen=True):
     """True if the S-VOL's array needs the running copy to yield to its hosts."""
     regions_done: Uint32 | None = None
     """The number of regions that the running copy has brought in sync, without skipped holes."""
+    changed_stores: tuple[str, ...] = ()
+    """As in ``PairRecord``."""
 
     def validate(self) -> None:
         force_setattr(self, "unreadable", check_extents(self.unreadable))
         force_setattr(self, "mismatches", check_extents(self.mismatches))
+
+
+class StoreReport(IntEnum):
+    """The offset field of the answer to DIGEST: whether the sender's store may have had a foreign write."""
+
+    UNKNOWN = 0
+    """The sender has the previous release."""
+    UNCHANGED = 1
+    CHANGED = 2
 
 
 class DigestFlag(IntFlag):

@@ -220,6 +220,8 @@ class VolumeFacts(Message, frozen=True, omit_defaults=True):
     """The reason why the store has not been reopened since its handle died, or "" if that handle works."""
     foreign_write_at: float | None = None
     """The time at which another program was found to have changed a local volume, until its data is accepted."""
+    changed_site: str = ""
+    """The only site whose replica has had a foreign write, while the pair has mismatches; otherwise ""."""
 
     def list_writers(self, *states: WriteState) -> list[str]:
         """Return the hosts whose writes are in one of ``states``."""

@@ -597,6 +597,7 @@ class HealthMonitor:
             epoch=committed.epoch,
             is_current=facts.is_current and replica.current.data is DataState.UP_TO_DATE,
             mismatch=control.pair.handshake.difference,
+            changed_site=replica.current.changed_serial and replica.sites.of(replica.current.changed_serial),
             peer_size_bytes=advertised.size_bytes if advertised else None,
             growth_problem=control.growth.problem,
             is_half_copied=divergence.is_half_copied(replica) and facts.restore is None,

@@ -337,8 +337,12 @@ def _check_blocks(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
 
     if status.mismatches:
         text = f"mismatch: verify found different data in {_format_extents(status.mismatches)}"
-        fixes = _suggest_repair(status) if view.is_replicating else suggest_resync(view)
+        changed = view.volume.changed_site
+        fixes = _suggest_repair(status, changed) if view.is_replicating else suggest_resync(view)
         detail = "a repair keeps the overwritten data in a snapshot (see pairvol snapshot list, export and delete)"
+        if changed:
+            text += f"; the store at {changed} was changed outside pairvol"
+            detail = f"hosts get the other site's data there, or a medium error without it; {detail}"
         if not view.is_replicating:
             detail += "; no resync starts by itself if hosts have written those regions"
         yield view.report(Kind.MISMATCH, text, detail, *fixes)
@@ -348,8 +352,9 @@ def _check_blocks(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
         yield view.report(Kind.VERIFY_FAILED, "the last verify has failed", last.problem, fix)
 
 
-def _suggest_repair(status: PairStatus) -> Iterator[Fix]:
-    for side in advise_resync(status):
+def _suggest_repair(status: PairStatus, changed_site: str) -> Iterator[Fix]:
+    """Yield the repair from each site. That which keeps the data of ``changed_site`` comes last."""
+    for side in sorted(advise_resync(status), key=lambda side: status.site_of(side) == changed_site):
         repair = advise_repair(status.group_name, status.argument_of(side))
         yield Fix.of(f"To keep the data of {status.site_of(side)}", *repair)
 

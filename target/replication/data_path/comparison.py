@@ -31,7 +31,7 @@ from storage_model.pair.digests import (
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.extents import Extents, intersect_extents, merge_extents
 from storage_model.pair.states import PairRole, PairState, Side
-from storage_model.protocol.copy_frames import DigestFlag, decode_regions, encode_regions
+from storage_model.protocol.copy_frames import DigestFlag, StoreReport, decode_regions, encode_regions
 from storage_model.protocol.link_frames import MAX_READ_LENGTH, Answer, Frame, FrameType
 from storage_model.volume import Buffer, MediumFailure
 from target.replication.data_path.holes import check_done
@@ -76,14 +76,16 @@ async def find_differences(replica: Replica, regions: Sequence[int], flags: Dige
 
 
 class Differences(NamedTuple):
-    """The byte offsets of the regions or blocks that differ, and of those among them that a replica cannot read."""
+    """The regions or blocks that differ, and those among them that a replica cannot read."""
 
     differing: list[int]
     unreadable: list[int]
+    changed_stores: tuple[str, ...] = ()
+    """The arrays whose stores may have had a foreign write. It is empty if the peer does not report that."""
 
 
 async def compare_regions(replica: Replica, regions: Sequence[int], flags: DigestFlag) -> Differences:
-    """Like :func:`find_differences`, but also return the unreadable regions or blocks. Raises LinkDown."""
+    """Like :func:`find_differences`, but also return the offsets of the unreadable ones. Raises LinkDown."""
     if replica.peer.pair is None:
         raise LinkDown(f"{replica.sites.peer} no longer serves the pair")
 
@@ -113,7 +115,17 @@ async def compare_regions(replica: Replica, regions: Sequence[int], flags: Diges
     peer = bytes(reply.payload)
     differing = find_differing(units, local, peer)
     unreadable = find_unreadable(units, local, peer) if differing else []
-    return Differences(differing, unreadable)
+    return Differences(differing, unreadable, _list_changed_stores(replica, reply))
+
+
+def _list_changed_stores(replica: Replica, reply: Frame) -> tuple[str, ...]:
+    if reply.offset_bytes == StoreReport.UNKNOWN:
+        return ()
+    is_changed = {
+        replica.identity.serial: replica.store.is_doubted(),
+        replica.identity.peer_serial: reply.offset_bytes == StoreReport.CHANGED,
+    }
+    return tuple(serial for serial in is_changed if is_changed[serial])
 
 
 async def copy_differences(
@@ -153,7 +165,8 @@ async def answer_digests(replica: Replica, frame: Frame) -> Frame:
     digests = await _read_digests(replica, decode_regions(frame, replica.size_bytes), flags)
     if DigestFlag.RESYNC in flags and not _can_compare(replica):
         return Frame(FrameType.ANSWER, flags=Answer.REFUSED)
-    return Frame(FrameType.ANSWER, payload=digests)
+    report = StoreReport.CHANGED if replica.store.is_doubted() else StoreReport.UNCHANGED
+    return Frame(FrameType.ANSWER, offset_bytes=report, payload=digests)
 
 
 async def _read_digests(replica: Replica, regions: Sequence[int], flags: DigestFlag) -> bytes:

@@ -49,7 +49,7 @@ async def handle_report(replica: Replica, frame: Frame) -> None:
             pass
 
     replica.peer.note_report(frame.epoch, report)
-    if report.mismatches or replica.current.withheld:
+    if report.mismatches or replica.current.withheld or replica.current.changed_serial:
         replica.update_state()  # hosts must not read the mismatches while they are being saved
     is_copying = replica.state is PairState.COPY and frame.epoch == replica.record.committed.epoch
     if is_copying and replica.role is PairRole.S_VOL:
@@ -64,4 +64,5 @@ async def handle_report(replica: Replica, frame: Frame) -> None:
         return cover_extents([*record.mismatches, *report.mismatches])
 
     if report.mismatches or replica.record.mismatches:
-        await record_changes.save_mismatches(replica, merge, must_be_durable=False)
+        changed = report.changed_stores if frame.epoch == replica.record.committed.epoch else ()
+        await record_changes.save_mismatches(replica, merge, changed_stores=changed, must_be_durable=False)

@@ -235,7 +235,7 @@ def check_read(replica: Replica) -> None:
 
 
 def check_not_withheld(replica: Replica, offset_bytes: int, length_bytes: int) -> None:
-    """Raise CheckCondition or InTransition if the byte range has a mismatch, which only the P-VOL serves.
+    """Raise CheckCondition or InTransition if the byte range has a mismatch that this S-VOL withholds.
 
     A medium error would reach the application, so an active/passive S-VOL reports a path failure. An active/active one
     forwards the host's retry.

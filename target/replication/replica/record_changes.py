@@ -153,10 +153,23 @@ async def save_repaired(replica: "Replica", serial: str) -> None:
 
 
 async def save_mismatches(
-    replica: "Replica", compute: Callable[[PairRecord], Extents], *, must_be_durable: bool = True
+    replica: "Replica",
+    compute: Callable[[PairRecord], Extents],
+    *,
+    changed_stores: Collection[str] = (),
+    must_be_durable: bool = True,
 ) -> None:
-    """Replace the stored list of regions that differ with the result of ``compute`` for the current record."""
-    await replica.save(lambda record: replace(record, mismatches=compute(record)), must_be_durable=must_be_durable)
+    """Replace the stored list of regions that differ with the result of ``compute`` for the current record.
+
+    The arrays ``changed_stores`` are added to those that count as changed until no mismatch is left.
+    """
+
+    def change(record: PairRecord) -> PairRecord:
+        mismatches = compute(record)
+        changed = sorted({*record.changed_stores, *changed_stores}) if mismatches else ()
+        return replace(record, mismatches=mismatches, changed_stores=tuple(changed))
+
+    await replica.save(change, must_be_durable=must_be_durable)
 
 
 async def resolve_half_copy(replica: "Replica") -> None:

@@ -8,7 +8,7 @@ because only an operator can decide which side is correct. A block that only one
 
 import logging
 from asyncio import TaskGroup
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Collection, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
@@ -17,7 +17,7 @@ from storage_model.pair.record import PairRecord
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.copy_frames import DigestFlag
 from storage_model.volume import MediumFailure, VolumeError
-from target.replication.data_path.comparison import compare_regions
+from target.replication.data_path.comparison import Differences, compare_regions
 from target.replication.data_path.copy_report import send_report
 from target.replication.data_path.holes import find_common_holes
 from target.replication.data_path.p_vol import PrimaryVolume
@@ -127,7 +127,7 @@ class VerifyTask:
             chunks = (range(-(-low // chunk_bytes), high // chunk_bytes) for low, high in holes)
             skipped = tuple((each.start * CHUNK_REGIONS, each.stop * CHUNK_REGIONS) for each in chunks if each)
             for low, high in skipped:
-                await self._store_result(low * REGION_BYTES, high * REGION_BYTES, [])
+                await self._store_result(low * REGION_BYTES, high * REGION_BYTES, [], ())
                 self.progress.compared += high - low
                 self.progress.skipped_regions += high - low
 
@@ -181,7 +181,7 @@ class VerifyTask:
         pieces = -(-len(regions) // PIECE_REGIONS)
         in_flight = self._window.on_sent(pieces)
         started_at = clock()
-        unequal, unreadable = await self._find_differences(regions)
+        unequal, unreadable, changed_stores = await self._find_differences(regions)
         self._window.on_acked(pieces, in_flight, clock() - started_at)
 
         # An armed quorum pair is split, so the regions that a host has written are expected to be unequal. They are
@@ -189,7 +189,7 @@ class VerifyTask:
         differing = [each for each in unequal if not replica.dirty.is_out_of_sync(each)]
         # A mismatch from an earlier verification stays recorded if its region cannot be read now.
         recorded = [each for each in unreadable if _is_recorded(replica.record, each)]
-        await self._store_result(start, end, sorted(differing + recorded))
+        await self._store_result(start, end, sorted(differing + recorded), changed_stores if differing else ())
 
         busy = len(unequal) - len(differing)
         self.progress.busy += busy
@@ -199,7 +199,7 @@ class VerifyTask:
         self._unreadable += unreadable
         self._check_readable(limit=MAX_UNREADABLE_REGIONS)
 
-    async def _find_differences(self, regions: range) -> tuple[list[int], list[int]]:
+    async def _find_differences(self, regions: range) -> Differences:
         """Return those of the locked ``regions`` that differ, and those that stay unreadable after a repair."""
         replica = self._replica
         first = await compare_regions(replica, regions, DigestFlag.NONE)
@@ -217,7 +217,7 @@ class VerifyTask:
                 unreadable.append(region)
             elif again.differing:
                 differing.append(region)
-        return differing, unreadable
+        return Differences(differing, unreadable, first.changed_stores)
 
     def _check_readable(self, *, limit: int) -> None:
         """Raise MediumFailure if at least ``limit`` regions have stayed unreadable."""
@@ -227,8 +227,11 @@ class VerifyTask:
                 f"bad blocks cannot be repaired in {count} of the regions, the first at offset {offset}"
             )
 
-    async def _store_result(self, start: int, end: int, differing: list[int]) -> None:
-        """Durably record that only the regions ``differing`` differ between the bytes ``start`` and ``end``."""
+    async def _store_result(self, start: int, end: int, differing: list[int], changed_stores: Collection[str]) -> None:
+        """Durably record that only the regions ``differing`` differ between the bytes ``start`` and ``end``.
+
+        ``changed_stores`` are the arrays whose stores have had a foreign write, which can be the cause.
+        """
         replica = self._replica
         if any(region in replica.dirty.bitmap for region in differing):
             # Clear the write intents, or an automatic resync would copy these regions.
@@ -239,8 +242,10 @@ class VerifyTask:
         def update(record: PairRecord) -> Extents:
             return cover_extents([*subtract_extent(record.mismatches, start, end), *found])
 
-        if (found or replica.record.mismatches) and update(replica.record) != replica.record.mismatches:
-            await record_changes.save_mismatches(replica, update)
+        record = replica.record
+        has_new_cause = not set(changed_stores).issubset(record.changed_stores)
+        if has_new_cause or ((found or record.mismatches) and update(record) != record.mismatches):
+            await record_changes.save_mismatches(replica, update, changed_stores=changed_stores)
             send_report(replica)
         if differing:
             await replica.dirty.save_exact()  # last, because active extents omit only the recorded mismatches

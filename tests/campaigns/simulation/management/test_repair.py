@@ -1,5 +1,6 @@
-"""A repair needs a further confirmation if the overwritten site cannot keep its data in a snapshot."""
+"""The repair of a mismatch, which needs a further confirmation if the overwritten site cannot take a snapshot."""
 
+import asyncio
 from collections.abc import Callable
 from unittest.mock import patch
 
@@ -7,12 +8,12 @@ import pytest
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairRefused
-from storage_model.pair.states import Refusal
+from storage_model.pair.states import PairRole, Refusal
 from storage_model.volume import MediumFailure
 from target.replication.control.votes import Votes
 from target.replication.resync.images import ResyncImages
 from target.snapshots.array_snapshots import ArraySnapshots
-from tests.campaigns.simulation.management.steps import Scenario
+from tests.campaigns.simulation.management.steps import GOOD_DATA, SETTLE_SECONDS, Scenario, fill, has_data
 from tests.campaigns.simulation.management.world import World
 
 _REPAIR = "pair resync db --wait --accept data:db"
@@ -66,6 +67,30 @@ async def repeated_repair_reuses_its_snapshot(world: World) -> None:
     assert (await world.must("snapshot list db", "berlin")).count("mismatch-") == 1
 
 
+async def hosts_read_the_secondary_after_a_foreign_write_to_the_primary(world: World) -> None:
+    await world.must("pair swap db")
+    await fill(world, "db", GOOD_DATA, flushes=True)
+    berlin = world.sites["berlin"]
+    assert berlin.array.volumes["db"].control.replica.role is PairRole.P_VOL
+    with (berlin.disk.root / "db.img").open("r+b") as file:
+        file.seek(REGION_BYTES + 4096)
+        file.write(b"foreign")
+    await berlin.process.start(berlin.array.storage.verifications.doubt("db"))
+    await asyncio.sleep(SETTLE_SECONDS)
+
+    for site in world.sites:
+        assert await has_data(world, "db", GOOD_DATA, site)
+        report = (await world.pairvol("health", site)).output
+        assert "the store at berlin was changed outside pairvol" in " ".join(report.split())
+        assert report.index("keep the data of paris") < report.index("keep the data of berlin")
+
+    await world.must("pair split db")
+    assert await has_data(world, "db", GOOD_DATA)
+    await world.must("pair resync db --from paris --wait --accept data:db")
+    await world.must("volume verify db")
+    assert await has_data(world, "db", GOOD_DATA)
+
+
 @pytest.mark.parametrize(
     "scenario",
     [
@@ -73,6 +98,7 @@ async def repeated_repair_reuses_its_snapshot(world: World) -> None:
         repair_at_the_limit_of_snapshots_needs_a_confirmation,
         repair_whose_snapshot_fails_needs_a_confirmation,
         repeated_repair_reuses_its_snapshot,
+        hosts_read_the_secondary_after_a_foreign_write_to_the_primary,
     ],
 )
 def test_scenario(simulate: Callable[[Scenario], None], scenario: Scenario) -> None:
