@@ -9,6 +9,7 @@ from storage_model.protocol.hello_frames import (
 from storage_model.protocol.link_frames import Frame
 from target.replication.control.control import PairControl
 from target.replication.control.group import PairGroup
+from target.replication.replica.configured_groups import ConfiguredGroups
 from target.replication.replica.replica import Replica
 
 
@@ -19,6 +20,7 @@ class PeerPairs:
         self.controls: dict[str, PairControl] = {}
         """The controller of each pair's local replica, by the name of the pair."""
         self.by_ldev: dict[int, PairControl] = {}
+        self.configured = ConfiguredGroups()
         self.offline: Collection[str] = ()
         """The names of the stored pairs that have no replica because their volumes are offline."""
         self.advertised: Mapping[str, AdvertisedPair] | None = None

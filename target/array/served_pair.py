@@ -112,6 +112,7 @@ def make_assembly(
         sleep=asyncio.sleep,
         wait_for=_wait_shielded,
         array=peer,
+        configured=peer.pairs.configured,
     )
 
 

@@ -256,6 +256,24 @@ class Catalog(Stored, frozen=True):
         }
         return replace(self, volumes=self.volumes | changed)
 
+    def with_group_name(self, old: str, new: str, sites: Collection[str]) -> "Catalog":
+        """Rename the group ``old`` of ``sites``, with its grants and schedules. A repetition changes nothing."""
+        members = {name: each.settings for name, each in self.volumes.items() if each.settings.group == old}
+        catalog = self.with_live_settings({name: replace(each, group=new) for name, each in members.items()})
+
+        renamed = {GroupGrant(site, old): GroupGrant(site, new) for site in sites}
+        hosts = {}
+        for name, host in self.hosts.items():
+            granted = {after.as_mapping() for before, after in renamed.items() if before in host.grants}
+            hosts[name] = replace(host, mappings=host.without_grants(renamed).mappings | granted)
+        catalog = catalog.with_hosts(hosts)
+
+        if (schedule := self.schedules.get(old)) is not None and (members or schedule.site in sites):
+            catalog = catalog.with_schedule(old, None).with_schedule(new, schedule)
+        if (backup := self.backups.get(old)) is not None and (members or backup.site in sites):
+            catalog = catalog.with_backup(old, None).with_backup(new, backup)
+        return catalog
+
     def with_size(self, name: str, size_bytes: int) -> "Catalog":
         """Change the size of the volume ``name``, unless it has been removed."""
         if (entry := self.volumes.get(name)) is None:

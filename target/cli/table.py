@@ -6,7 +6,7 @@ from target.command_line.command import Command
 
 TASKS = {
     "get started": ("demo", "init", "join", "serve"),
-    "provide storage": ("volume", "host", "shim"),
+    "provide storage": ("volume", "group", "host", "shim"),
     "protect data and fail over": ("snapshot", "backup", "pair", "cci"),
     "monitor": ("status", "health", "events", "job"),
     "administer the sites": ("site", "witness", "token", "config", "path"),
@@ -29,6 +29,7 @@ _MODULES = {
 
 NOUNS = {
     "volume": "add, change and remove volumes",
+    "group": "rename a group of volumes",
     "host": "give hosts access to volumes",
     "snapshot": "take, schedule, export and restore snapshots",
     "backup": "send incremental backups to a vault, and restore them",

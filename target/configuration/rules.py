@@ -222,8 +222,8 @@ def _check_group(site: SiteInventory, groups: Groups, group: Group) -> Iterator[
     name = group.name
     if (namesake := groups.find_member(name)) is not None and namesake not in group.members:
         text = f"{name} is the name of a group, and of a volume outside that group at {site.name}"
-        moves = " && ".join(format_command("pairvol volume set {} --group NEW_GROUP", each) for each in group.volumes)
-        choices = [(f"To rename the group, run at {site.name}", moves)]
+        renaming = format_command("pairvol group rename {} NEW_GROUP", name)
+        choices = [(f"To rename the group, run at {site.name}", renaming)]
         if namesake.mode is Mode.LOCAL:
             choices.append(_suggest_removal(site, namesake))
         yield Conflict(

@@ -249,6 +249,14 @@ class SnapshotTable:
         scopes = {old_name: new_name}
         await self.save([replace(each, volume=new_name, scope=scopes.get(each.scope, each.scope)) for each in old], old)
 
+    async def rename_scope(self, old_name: str, new_name: str) -> None:
+        """Give the snapshots of a renamed group its new name. The temporary ones end with their purpose."""
+        volumes = {each.volume for each in self._records.by_scope.select(old_name)}
+        async with self.lock_records(volumes):
+            records = (each for each in self._records.by_scope.select(old_name) if each.volume in volumes)
+            if renamed := [replace(each, scope=new_name) for each in records if not each.kind.is_temporary]:
+                await self.save_locked(renamed)
+
 
 @asynccontextmanager
 async def hold_all(locks: Mapping[str, Lock], volumes: Iterable[str]) -> AsyncIterator[None]:

@@ -100,6 +100,7 @@ PREFIXES = {
     Suite.CEPH: ("tests/system/ceph/",),
     Suite.COMMANDS: (
         "tests/campaigns/simulation/management/test_contract.py::test_all_commands",
+        "tests/campaigns/simulation/management/test_fence_losses.py::test_fenced_host_cannot_write",
         "tests/campaigns/simulation/management/test_interruptions.py::test_no_command_is_left_half_done",
         "tests/system/automation/",
     ),

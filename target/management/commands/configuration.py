@@ -34,6 +34,7 @@ from target.configuration.reload import describe_changes, volume_changes
 from target.configuration.site_record import DefaultStore, Setup
 from target.configuration.volume_files import keep_equivalent_paths
 from target.management.commands.cache_flush import wait_for_cache_flushes
+from target.management.commands.fence_plans import plan_fences
 from target.management.commands.hosts import list_sessions
 from target.management.commands.listener_probe import probe_listener
 from target.management.execution.context import Context, handles
@@ -80,7 +81,14 @@ async def _plan_reload(context: Context, new: ArrayConfig) -> Plan:
     actions = [f"apply: {change}" for change in changes]
     actions += [f"apply the new contents of {key}" for key in changed_secrets(array.secrets.digests, secrets.digests)]
     actions += [f"try to bring volume {name} online" for name in sorted(array.volumes.offline.volume_names)]
-    return Plan(tuple(actions), losses)
+
+    # The volume of a pair that the new configuration lacks is either removed with it, or stays in service.
+    groups: dict[str, str | None] = {pair.name: None for pair in old.pairs} | {
+        pair.name: pair.group for pair in new.pairs
+    }
+    kept = {volume.name for volume in new.volumes}
+    gone = [pair.name for pair in old.pairs if groups[pair.name] is None and pair.volume not in kept]
+    return Plan(tuple(actions), losses) + plan_fences(context, groups, gone)
 
 
 @handles(CONFIG_SHOW)

@@ -8,9 +8,10 @@ from storage_model.pair.states import PairRole, PairVerb
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.shell import format_command
 from target.api.commands.pair import PAIR_UNFENCE, UnfenceRequest, UnfenceResult
-from target.api.plan import Loss, LossKind, Plan
+from target.api.plan import Plan
 from target.management.commands.array_pairs import ArrayPairs
 from target.management.execution.context import Context, handles, require_second_site, require_trusted_link, step
+from target.management.pair_control.pair_plans import describe_fence_end
 from target.management.pair_control.selection import Selection, find_selected
 from target.management.pair_control.steps import add_group_members
 from target.replication.control.control import PairControl
@@ -35,8 +36,7 @@ async def unfence(context: Context, request: UnfenceRequest) -> UnfenceResult:
 
     fenced = [disk for disk in disks if _check_can_lift(context, disk)]
     actions = tuple(f"lift the fence of group {group}, to which only {disk.winner} can write" for disk in fenced)
-    text = f"every host can write to group {group}, even a former owner that still has writes queued"
-    await context.present(Plan(actions, (Loss(LossKind.DATA, group, text),) if fenced else ()))
+    await context.present(Plan(actions, (describe_fence_end(group),) if fenced else ()))
 
     for disk in fenced:
         site = context if disk.role is PairRole.P_VOL else context.peer

@@ -5,7 +5,7 @@ run unchanged. A loss is a side effect: a host's disk, reservations, a resync im
 has.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from storage_model.errors import list_names
@@ -68,6 +68,13 @@ def plan_change(command: PairControlOut, status: PairStatus, usage: PairUsage) -
             losses = (*_list_lost_hosts(status, s_vol, p_vol), *_list_lost_images(name, p_vol, s_vol))
             return Plan((action,), losses)
     return _plan_resync(command, status, usage, p_vol, s_vol)
+
+
+def describe_fence_end(group: str, volumes: Sequence[str] = ()) -> Loss:
+    """Return the loss of the fence of ``volumes`` in ``group``, or else of the whole group."""
+    subject = f"{list_names(volumes)} of group {group}" if volumes else f"group {group}"
+    text = f"fenced hosts can write to {subject} again, even a former owner that still has writes queued"
+    return Loss(LossKind.DATA, group, text)
 
 
 def describe_writable_split(status: PairStatus) -> Loss:
@@ -175,12 +182,15 @@ def plan_promotion(method: TakeoverMethod, status: PairStatus, usage: PairUsage,
     return Plan(tuple(actions), tuple(losses))
 
 
-def plan_new_owner(status: PairStatus, owner: ITNexus) -> Plan:
-    """Return the effects of a takeover that gives a quorum disk to ``owner``."""
+def plan_new_owner(status: PairStatus, owner: ITNexus, winner: str) -> Plan:
+    """Return the effects of a takeover that gives a quorum disk to ``owner``. ``winner`` has last won it, or is ""."""
     plan = Plan((f"make {owner.initiator_name} the owner of {status.pair_name}",))
     if status.local_owner not in ("", owner.initiator_name):
         text = f"host {status.local_owner} loses the quorum disk {status.volume_name}"
         plan += Plan(losses=(Loss(LossKind.HOST_DISK, status.pair_name, text),))
+    if winner not in ("", owner.initiator_name):
+        text = f"the fenced host {owner.initiator_name} can write to group {status.group_name}, with any queued writes"
+        plan += Plan(losses=(Loss(LossKind.DATA, status.pair_name, text),))
     return plan
 
 

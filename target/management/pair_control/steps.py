@@ -10,7 +10,7 @@ from functools import partial
 from storage_model.errors import UserError, list_names
 from storage_model.nexus import ANY_ISID, ITNexus
 from storage_model.pair.states import PairState
-from storage_model.protocol.pair_cdb import PairControlOut
+from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from storage_model.protocol.pair_status import ImageState, PairStatus, StatusFlag
 from storage_model.shell import format_command
 from target.api.commands.pair import PairUsage
@@ -21,7 +21,7 @@ from target.management.pair_control.exit_codes import EX_VOLCUR, OK
 from target.management.pair_control.group_advice import find_takeover_tear
 from target.management.pair_control.new_owner import resolve_owner
 from target.management.pair_control.operations import select_changed, take_over
-from target.management.pair_control.pair_plans import plan_change, plan_new_owner, plan_promotion
+from target.management.pair_control.pair_plans import describe_fence_end, plan_change, plan_new_owner, plan_promotion
 from target.management.pair_control.progress import GroupProgress, is_restoring, measure_progress
 from target.management.pair_control.takeover import TakeoverResult, find_claim, plan_takeover
 from target.runtime.output.times import format_time
@@ -45,7 +45,19 @@ async def plan_changes(pairs: PairAccess, units: list[PairUnit], command: PairCo
     """Return the effects of a create, split, resync or delete."""
     changed = select_changed(units, command)
     usage = await pairs.fetch_usage(changed)
-    return sum((plan_change(command, unit.status, usage) for unit in changed), Plan())
+    plan = sum((plan_change(command, unit.status, usage) for unit in changed), Plan())
+    if command.service_action is PairOut.DELETE:  # the winner is part of the quorum disk's pair
+        fencing = [unit.status for unit in changed if await _read_winner(pairs, unit)]
+        plan += Plan(losses=tuple(describe_fence_end(status.group_name) for status in fencing))
+    return plan
+
+
+async def _read_winner(pairs: PairAccess, unit: PairUnit) -> str:
+    """Return the host that has last won the quorum disk ``unit``, or "". A status that a CDB has returned lacks it."""
+    if not unit.status.is_won_by_claim:
+        return ""
+    report = await pairs.report_array([unit.lun])
+    return next((each.winner for each in report.health.volumes if each.lun == unit.lun), "")
 
 
 def check_can_become_writable(units: list[PairUnit], option: str) -> None:
@@ -177,11 +189,12 @@ async def plan_takeovers(
         usage = PairUsage(usage.peer, usage.local)
 
     plan = Plan()
-    for status in (unit.status for unit in units):
+    for unit in units:
+        status = unit.status
         method = plan_takeover(status, force=options.is_forced, owner=options.owner).method
         plan += plan_promotion(method, status, usage, is_incomplete=options.is_incomplete)
         if claim := find_claim(status, options.owner):
-            plan += plan_new_owner(status, claim)
+            plan += plan_new_owner(status, claim, await _read_winner(pairs, unit))
 
     # A forced takeover of only part of a group tears it: the other members keep their primary at the peer.
     disconnected = [unit.status for unit in units if StatusFlag.LINK_UP not in unit.status.flags]

@@ -43,13 +43,14 @@ from target.api.site_facts import CatalogProblem, name_volume
 from target.array.array import Array
 from target.array.reload import Reloader
 from target.catalog.catalog import Catalog, Creation, Reconfiguration, Removal, VolumeEntry
+from target.catalog.settings import VolumeSettings
 from target.catalog.versions import CatalogVersion, Change
 from target.configuration.derivation import derive_access_rules, derive_witness
 from target.configuration.rules import advise_make_local
 from target.configuration.volumes import Pending
 from target.management.reconcile.revocations import watch_witness
 from target.management.reconcile.shared_catalog import HOSTS, WITNESS, PassResult, SharedCatalog
-from target.management.reconcile.site_volume import SiteVolume
+from target.management.reconcile.site_volume import SiteVolume, configure_volumes
 from target.replication.control.control import PairControl
 from target.replication.link.interface import LinkDown
 from target.replication.replica import failover_state, record_changes
@@ -247,7 +248,7 @@ class Reconciler:
         if (control := volume.control) is None:
             return True  # offline, which health reports
         await volume.grow(entry.settings.size_bytes)
-        await volume.configure(entry.settings)
+        await configure_volumes(self._list_companions(volume, entry) | {volume: entry.settings})
         if control.replica.role is PairRole.SMPL:
             return await self._create_pair(volume, control, entry.creation)
 
@@ -258,6 +259,29 @@ class Reconciler:
         if control.replica.is_connected or was_removal_cancelled:
             await volume.set_pending(None)
         return volume.require().pending is not None or control.settings.is_pending or volume.is_flushing_cache
+
+    def _list_companions(self, volume: SiteVolume, entry: VolumeEntry) -> dict[SiteVolume, VolumeSettings]:
+        """Return the new settings of the other volumes that make the same change of group as ``volume``.
+
+        They must be configured in the same write, or a renamed group would lose its fence.
+        """
+        if volume.record is None or volume.record.settings.group == entry.settings.group:
+            return {}
+
+        version = self._catalog.version
+        change = volume.record.settings.group, entry.settings.group
+        companions = {}
+        for name, record in self._reloader.record.volumes.items():
+            other = version.catalog.volumes.get(name)
+            is_same_volume = other is not None and record.origin == version.find_origin(name)
+            if (
+                other
+                and is_same_volume
+                and name != volume.name
+                and (record.settings.group, other.settings.group) == change
+            ):
+                companions[self._open(name)] = other.settings
+        return companions
 
     def _check_overwritable(self, volume: SiteVolume, creation: Creation) -> None:
         """Raise UserError if a former replica that the new pair would overwrite has been put back into service."""

@@ -216,9 +216,7 @@ class SiteVolume:
 
     async def configure(self, settings: VolumeSettings) -> None:
         """Record the live settings of ``settings``. Those of a pair's epoch apply once both sites have them."""
-        record = self._require_record()
-        if (own := record.settings.with_live_settings(settings)) != record.settings:
-            await self._write(replace(record, settings=own))
+        await configure_volumes({self: settings})
 
     @property
     def is_flushing_cache(self) -> bool:
@@ -433,6 +431,16 @@ async def create_volumes(records: Mapping[SiteVolume, VolumeRecord]) -> None:
         numbered[volume] = replace(record, ldev=ldev, store=make_relative(stores[volume], first.base))
 
     await _write_records(numbered, check_unused, delete_new)
+
+
+async def configure_volumes(settings: Mapping[SiteVolume, VolumeSettings]) -> None:
+    """Run :meth:`SiteVolume.configure` for several volumes, in one write."""
+    records = {}
+    for volume, wanted in settings.items():
+        record = volume._require_record()
+        if (own := record.settings.with_live_settings(wanted)) != record.settings:
+            records[volume] = replace(record, settings=own)
+    await _write_records(records)
 
 
 async def show_restored(volumes: Collection[SiteVolume]) -> None:

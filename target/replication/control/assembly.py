@@ -16,6 +16,7 @@ from target.replication.control.group import PairGroup
 from target.replication.control.reservations import PairReservations, ReservationRecordStore
 from target.replication.data_path.paired_volume import PairedVolume
 from target.replication.link.interface import ReplicationLink
+from target.replication.replica.configured_groups import ConfiguredGroups
 from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.replica import Replica, ReplicaStore
 from target.replication.replica.replica_group import RecordStore
@@ -57,6 +58,7 @@ class PairAssembly:
     sleep: Sleep
     wait_for: WaitWithTimeout[Any]
     array: ArrayPairs
+    configured: ConfiguredGroups
 
     def get_group(self, name: str, is_active_active: bool) -> PairGroup:
         """Return the consistency group ``name`` for pairs of one mode, which is created if it has no pairs."""
@@ -65,7 +67,15 @@ class PairAssembly:
     def create_group(self, name: str, is_active_active: bool) -> PairGroup:
         """Return a new, empty consistency group."""
         return PairGroup(
-            name, is_active_active, self.records, self.snapshots, self.wait_for, self.now, self.sleep, self.resync_queue
+            name,
+            is_active_active,
+            self.records,
+            self.snapshots,
+            self.wait_for,
+            self.now,
+            self.sleep,
+            self.resync_queue,
+            self.configured,
         )
 
     def create_pair(

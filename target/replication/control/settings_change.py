@@ -98,7 +98,9 @@ class SettingsChange:
 
     def configure(self, settings: PairSettings) -> None:
         """Make ``settings`` the desired ones. The caller then advertises them to the peer."""
+        old_group = self._replica.identity.group
         self._replica.configure(settings)
+        self.group.replicas.on_configured(self._replica, old_group)
         self.start()
 
     def start(self) -> None:
@@ -177,7 +179,7 @@ class SettingsChange:
         old = self.group
         new = self._get_group(replica.settings.group, replica.identity.is_active_active)
         log.info("pair %s: consistency group %s -> %s", replica.identity.name, old.name, new.name)
-        old.remove(replica.identity.name)
+        old.remove(replica.identity.name, is_moving=True)
         self.group = new
         self._is_joining_after_move = replica.record.committed.is_joining
         replica.move_to(new.replicas)

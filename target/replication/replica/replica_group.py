@@ -12,13 +12,21 @@ from typing import Protocol
 
 from storage_model.pair.agreement import EpochsByPair, RecordsByPair, lock_order
 from storage_model.pair.protection import Protection
-from storage_model.pair.record import MIRRORED_STATES, PairRecord, fence_record, suspend_record, with_swap_in_doubt
+from storage_model.pair.record import (
+    MIRRORED_STATES,
+    PairRecord,
+    fence_record,
+    find_common_winner,
+    suspend_record,
+    with_swap_in_doubt,
+)
 from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.tiebreak import is_failover_ready, possible_arbiters
 from storage_model.protocol.pair_status import ImageStatus
 from storage_model.site_names import SiteNames
 from storage_model.volume import MediumFailure, VolumeError
 from target.replication.replica import local_disk
+from target.replication.replica.configured_groups import ConfiguredGroups
 from target.replication.replica.replica import Replica
 from target.replication.replica.write_gate import WriteGate
 from target.runtime.change_signal import ChangeSignal
@@ -92,6 +100,11 @@ def _no_protection() -> Protection:
     return Protection.NONE
 
 
+def _list_winners(replicas: Iterable[Replica]) -> list[str]:
+    """Return the winner, or "", of each active/passive quorum disk among ``replicas``."""
+    return [each.record.find_sole_writer(each.identity.serial) for each in replicas if each.identity.is_won_by_claim]
+
+
 def _can_yield(replica: Replica) -> bool:
     """Return True for a suspended P-VOL whose S-VOL is connected and has every acknowledged write."""
     is_suspended = replica.role is PairRole.P_VOL and replica.state is PairState.PSUE and replica.is_connected
@@ -101,8 +114,16 @@ def _can_yield(replica: Replica) -> bool:
 class ReplicaGroup(dict[str, Replica]):
     """The local replicas of a group by pair name, in lock order. ``now`` returns the Unix time in seconds."""
 
-    def __init__(self, name: str, store: RecordStore, now: Callable[[], int], listener: GroupListener) -> None:
+    def __init__(
+        self,
+        name: str,
+        store: RecordStore,
+        now: Callable[[], int],
+        listener: GroupListener,
+        configured: ConfiguredGroups,
+    ) -> None:
         self.name = name
+        self._configured = configured
         self._listener = listener
         self._store = store
         self.now = now
@@ -123,7 +144,8 @@ class ReplicaGroup(dict[str, Replica]):
         self.has_sole_quorum_disk = False
         """True if the group has exactly one active/passive quorum disk, whose winner then fences all its volumes."""
         self.winner = ""
-        """The initiator name of the only host that may write to the group's volumes, or "" if all hosts may."""
+        """The initiator name of the host that has last won the group's quorum disk, or "" if there is none."""
+        self._has_quorum_disk = False
         self.is_partitioned = False
         """True while a tiebreak is deciding which array continues. The tiebreak sets and clears it."""
         self.is_isolated = False
@@ -141,21 +163,54 @@ class ReplicaGroup(dict[str, Replica]):
         replicas = {**self, replica.identity.name: replica}
         self.clear()
         self.update((pair, replicas[pair]) for pair in lock_order(replicas))
+        self._configured.add(replica)
         self.update_fence()
         self.changes.notify()
+
+    def remove(self, pair: str, *, is_moving: bool) -> None:
+        """Remove the replica of ``pair``. A quorum disk that ``is_moving`` to its configured group keeps fencing."""
+        replica = self.pop(pair)
+        if not is_moving:
+            self._configured.remove(pair)
+        self.update_fence()
+        self._apply_fences(self._configured.select(replica.identity.group))
+        self.changes.notify()
+
+    def on_configured(self, replica: Replica, old_group: str) -> None:
+        """Update the fences, because the configured group of ``replica`` may no longer be ``old_group``."""
+        if replica.identity.group != old_group and self.get(replica.identity.name) is replica:
+            self._configured.add(replica)
+            self._apply_fences((*self._configured.select(old_group), *self._configured.select(replica.identity.group)))
 
     def update_fence(self) -> None:
         """Let only the latest winner of the group's active/passive quorum disk write to the group's volumes.
 
         A hand-written group may have several such disks. If they have different winners, each fences only itself.
         """
-        disks = {name: each for name, each in self.items() if each.identity.is_won_by_claim}
-        winners = {name: each.record.find_sole_writer(each.identity.serial) for name, each in disks.items()}
+        winners = _list_winners(self.values())
+        self._has_quorum_disk = bool(winners)
         self.has_sole_quorum_disk = len(winners) == 1
-        hosts = set(winners.values()) - {""}
-        self.winner = hosts.pop() if len(hosts) == 1 else ""
-        for name, replica in self.items():
-            replica.unit.set_winner(winners.get(name, self.winner))
+        self.winner = find_common_winner(winners)
+        self._apply_fences(self.list_fenced())
+
+    def find_winner(self, replica: Replica) -> str:
+        """Return the initiator name of the only host that may write to ``replica``, or "" if all hosts may."""
+        if replica.identity.is_won_by_claim:
+            return _list_winners([replica])[0]
+        if self._has_quorum_disk:
+            return self.winner
+        return find_common_winner(_list_winners(self._configured.select_disks(replica.identity.group)))
+
+    def list_fenced(self) -> list[Replica]:
+        """Return the replicas of this group, and those of others that are configured to be with its quorum disk."""
+        groups = {each.identity.group for each in self.values() if each.identity.is_won_by_claim}
+        configured = (each for group in groups for each in self._configured.select(group))
+        return [*self.values(), *(each for each in configured if each.group is not self)]
+
+    @staticmethod
+    def _apply_fences(replicas: Iterable[Replica]) -> None:
+        for replica in replicas:
+            replica.unit.set_winner(replica.group.find_winner(replica))
 
     @property
     def has_losers_writes(self) -> bool:
@@ -169,7 +224,9 @@ class ReplicaGroup(dict[str, Replica]):
 
     def _list_undrained(self) -> list[Replica]:
         # A read-only S-VOL got its role behind the write gate, so no write of a host reaches it.
-        writable = (each for each in self.values() if each.role is not PairRole.S_VOL or each.record.is_s_vol_writable)
+        writable = (
+            each for each in self.list_fenced() if each.role is not PairRole.S_VOL or each.record.is_s_vol_writable
+        )
         return [each for each in writable if not each.unit.losers_drained.is_set()]
 
     @property
@@ -191,7 +248,7 @@ class ReplicaGroup(dict[str, Replica]):
 
     def make_detached(self, replica: Replica) -> "ReplicaGroup":
         """Return a group without a tiebreak that has only ``replica``, which a successor is about to replace here."""
-        group = ReplicaGroup(self.name, self._store, self.now, self._listener)
+        group = ReplicaGroup(self.name, self._store, self.now, self._listener, self._configured)
         group.sites = self.sites
         group[replica.identity.name] = replica  # not with add, which would lift the fence of the LU
         return group

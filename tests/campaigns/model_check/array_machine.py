@@ -31,6 +31,7 @@ from target.replication.control.control import PairControl
 from target.replication.control.group import PairGroup
 from target.replication.control.restart import fence_after_restart
 from target.replication.replica import record_changes
+from target.replication.replica.configured_groups import ConfiguredGroups
 from target.replication.replica.detached import Detached
 from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.replica import ReplicaUnit
@@ -378,6 +379,7 @@ class ArrayMachine:
             sleep=self.pass_time,
             wait_for=self._wait_within,
             array=self,
+            configured=ConfiguredGroups(),
         )
         self.groups: list[PairGroup] = []
         self.members: dict[str, _Member] = {}

@@ -223,18 +223,21 @@ async def test_node_is_reported_while_any_of_its_sessions_has_an_old_secret(clus
 
 async def test_volume_leaves_a_running_cluster_only_with_a_confirmation(cluster: QuorumSites) -> None:
     owner = await start_owner(cluster)
-    for site, name, text in (("berlin", "data", "leaves the running cluster"), ("paris", "quorum", "also move data")):
+    for site, name, text in (
+        ("berlin", "data", "leaves the running cluster"),
+        ("paris", "quorum", "pairvol group rename"),
+    ):
         result = await cluster.sites.cli(site, "volume", "set", name, "--group", "store")
         assert result.status != 0
         assert text in result.error and f"--accept host_disk:cluster/{name}" in result.error
 
     await cluster.run("volume set data --group cluster --copy-rate 100M")
-    await cluster.run("volume set data --group store --accept host_disk:cluster/data")
+    await cluster.run("volume set data --group store --accept host_disk:cluster/data --accept data:cluster")
     await cluster.run("volume set data --group cluster")
 
     assert await send(owner, RELEASE_6) == ScsiStatus.GOOD
     await until_health(cluster, "berlin", "armed, no owner")
-    await cluster.run("volume set data --group store")
+    await cluster.run("volume set data --group store --accept data:cluster")
 
 
 async def test_cluster_on_an_active_active_quorum_disk_runs_while_that_is_reserved(tmp_path: Path) -> None:

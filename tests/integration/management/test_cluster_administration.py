@@ -119,7 +119,7 @@ SLOW_COMMANDS = {
         "snapshot restore log one --force",
         "volume move log --site berlin --force",
         "volume add files 1M --active-passive --fence data",
-        "volume set log --group files --accept redundancy:log --accept host_disk:shop/log",
+        "volume set log --group files --accept redundancy:log --accept host_disk:shop/log --accept data:shop",
         "volume set log --group shop --accept redundancy:log",
         "volume set log --local --force",
         "volume set log --active-passive --group shop",

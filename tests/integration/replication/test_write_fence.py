@@ -246,9 +246,9 @@ def test_plan_of_a_move_out_of_the_group_shows_the_end_of_the_fence(pair, node) 
     hand_over(old, new)
     new.quorum.release()
     for name in ("data", "quorum"):
-        assert f"lift the fence of data, to which only {new.name} can write" in plan(name)
+        assert "LOSS: fenced hosts can write to data of group cluster again" in plan(name)
 
-    pair.a.pairvol("volume", "set", "data", "--group", "other")
+    pair.a.pairvol("volume", "set", "data", "--group", "other", "--accept", "data:cluster")
     assert old.write(pair.a) is GOOD
     pair.a.pairvol("volume", "set", "data", "--group", "cluster")
     assert (old.write(pair.a), old.write(pair.b), new.write(pair.a)) == (CONFLICT, CONFLICT, GOOD)

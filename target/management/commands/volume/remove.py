@@ -25,6 +25,7 @@ from target.ceph.rbd_snapshots import NAME_PREFIX
 from target.ceph.rbd_volume import RbdVolume
 from target.configuration.volumes import Pending
 from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
+from target.management.commands.fence_plans import plan_fences
 from target.management.commands.volume.accept import list_snapshot_losses
 from target.management.commands.volume_facts import (
     InspectedSite,
@@ -84,7 +85,7 @@ async def remove_volume(context: Context, request: VolumeRemoveRequest) -> Volum
         emptied = _list_emptied_names(change, name, replicas)
         plan += _plan_schedule_ends(change.catalog, emptied)
         if is_replicated:
-            plan += plan_absent_peer(change, name)
+            plan += plan_absent_peer(change, name) + plan_fences(context, {}, removed=[name])
         await context.present(plan)
 
         if is_local:

@@ -55,6 +55,7 @@ from target.management.commands.volume_facts import (
 )
 from target.management.execution.context import Context, handles, step
 from target.management.execution.space import measure_allocation
+from target.replication.control.control import PairControl
 from target.volumes.volume_identity import generate_volume_id
 
 
@@ -70,6 +71,10 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
     group = context.array.volumes.groups.find_group(name)
     if group and request.group in (None, name) and _needs_each_member(group, request.mode):
         return await _set_members(context, group, request)
+    if group and request.group not in (None, name):
+        command = format_command("pairvol group rename {} {}", name, request.group)
+        fix = f"to rename it, run {command}; to move a volume, give one of its volumes: {', '.join(group.volumes)}"
+        raise UserError(f"{name} is a group, but --group moves one volume", fix=fix)
     if _select_group(context, request):
         return await _set_group(context, request)
 
@@ -481,7 +486,6 @@ async def _plan_settings(
     change: CatalogChange, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings
 ) -> Plan:
     """Plan to give the pair another group, failover setting, read mode or tuning. Raises UserError."""
-    context = change.context
     local_settings = list_replicas(sites)[0][1].settings
     tuning_plan = Plan()
     # The tuning is unchanged only if it equals both the one in the catalog and the one in force.
@@ -490,20 +494,15 @@ async def _plan_settings(
 
     replicas = _list_paired(sites, name)
     in_force = replicas[0][1].settings
-    control = open_volume(context, name).control
-    if (before := change.catalog.volumes.get(name)) is None or before.removal is not None or control is None:
-        raise UserError(f"an earlier command is removing the pair of {name}", fix="see pairvol health")
+    control = _require_pair(change, name)
 
     # Unlike the tuning, the other settings come into force with an epoch, which needs a pair that is in sync.
     needs_epoch = replace(settings, tuning=in_force.tuning) != in_force
     if tuning_plan.actions and not needs_epoch:
         return tuning_plan
 
-    if needs_epoch and control.replica.state is not PairState.PAIR:
-        raise UserError(
-            f"volume {name} is {control.replica.state.label}, and its settings can change only while it is in sync",
-            fix="repeat the command when it is; see pairvol health",
-        )
+    if needs_epoch:
+        _check_in_sync(control, name)
     if settings.needs_arbiter and not control.settings.can_enter(settings.group):
         raise UserError(
             f"group {settings.group} is not ready to fail over, so volume {name} would lose its protection there",
@@ -514,6 +513,31 @@ async def _plan_settings(
     action = f"give volume {name} group {settings.group}, {settings.fence.describe()} and {settings.reads} reads"
     losses = pairing.list_read_losses(name, settings, in_force.reads)
     return _plan_group(change, sites, name, settings) + Plan((action,), losses) + tuning_plan
+
+
+async def check_can_configure(change: CatalogChange, sites: Sequence[InspectedSite], name: str) -> None:
+    """Raise UserError unless the pair can commit new settings now, and has none pending."""
+    replicas = _list_paired(sites, name)
+    control = _require_pair(change, name)
+    _check_in_sync(control, name)
+    if control.settings.is_pending:
+        raise UserError(f"an earlier command is still changing volume {name}", fix="see pairvol health")
+    await check_disks(replicas, name)
+
+
+def _require_pair(change: CatalogChange, name: str) -> PairControl:
+    control = open_volume(change.context, name).control
+    if (entry := change.catalog.volumes.get(name)) is None or entry.removal is not None or control is None:
+        raise UserError(f"an earlier command is removing the pair of {name}", fix="see pairvol health")
+    return control
+
+
+def _check_in_sync(control: PairControl, name: str) -> None:
+    if control.replica.state is not PairState.PAIR:
+        raise UserError(
+            f"volume {name} is {control.replica.state.label}, and its settings can change only while it is in sync",
+            fix="repeat the command when it is; see pairvol health",
+        )
 
 
 async def _commit_settings(change: CatalogChange, settings: Mapping[str, VolumeSettings]) -> None:

@@ -210,29 +210,29 @@ class _Cell:
         if self._fault is not None and self._steps == self._step:
             self._world.journal.fault(self._fault)
             # The caller is an array, which must not take this task with it.
-            self._repair = self._world.loop.create_task(self._inject(self._fault), context=Context())
+            self._repair = self._world.loop.create_task(inject(self._world, self._fault), context=Context())
 
-    def _inject(self, fault: Fault) -> Coroutine[Any, Any, None]:
-        """Inject ``fault`` at once, and return the coroutine that repairs it."""
-        world = self._world
-        kind, _, name = fault.partition("-")
-        links = [(site, VAULT) for site in ADDRESSES] if fault.needs_vault else [("berlin", "paris")]
 
-        async def repair_links() -> None:
-            await asyncio.sleep(OUTAGE_SECONDS)
-            for link in links:
-                world.set_connected(*link, is_connected=True)
+def inject(world: World, fault: Fault) -> Coroutine[Any, Any, None]:
+    """Inject ``fault`` at once, and return the coroutine that repairs it."""
+    kind, _, name = fault.partition("-")
+    links = [(site, VAULT) for site in ADDRESSES] if fault.needs_vault else [("berlin", "paris")]
 
-        if kind == "cut":
-            for link in links:
-                world.set_connected(*link, is_connected=False)
-            return repair_links()
-        site = world.machines[name]
-        crash = site.freeze(loses_power=kind == "power")
+    async def repair_links() -> None:
+        await asyncio.sleep(OUTAGE_SECONDS)
+        for link in links:
+            world.set_connected(*link, is_connected=True)
 
-        async def restart() -> None:
-            crash()
-            await asyncio.sleep(OUTAGE_SECONDS)
-            site.start()
+    if kind == "cut":
+        for link in links:
+            world.set_connected(*link, is_connected=False)
+        return repair_links()
+    site = world.machines[name]
+    crash = site.freeze(loses_power=kind == "power")
 
-        return restart()
+    async def restart() -> None:
+        crash()
+        await asyncio.sleep(OUTAGE_SECONDS)
+        site.start()
+
+    return restart()

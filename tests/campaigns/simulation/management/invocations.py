@@ -92,6 +92,13 @@ INVOCATIONS = (
     Invocation("set-group", "volume set db --group other"),
     Invocation("join-group", "volume set db --group new", prepare=(_ADD_NEW, "pair swap new --to paris")),
     Invocation("set-passive-group", "volume set log --group other", site="paris"),
+    Invocation("rename-group", "group rename log shop", prepare=(*_CLUSTER, _SNAPSHOT, _SCHEDULE)),
+    Invocation("rename-active-group", "group rename db shop", site="paris", prepare=(f"{_ADD_NEW} --group db",)),
+    Invocation(
+        "rename-local-group",
+        "group rename home shop",
+        prepare=("volume set solo --group home", "snapshot schedule home --every 1h --keep 2"),
+    ),
     Invocation("set-tuning", "volume set db --copy-rate 1G --copy-priority high"),
     Invocation("set-reads", "volume set db --reads lease --force"),
     Invocation("set-fence", "volume set log --fence data", prepare=("pair swap log --to paris",)),
