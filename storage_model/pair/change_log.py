@@ -4,7 +4,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from storage_model.nexus import shorten_name
-from storage_model.pair.record import Owner, PairEpoch, PairRecord, is_handover
+from storage_model.pair.record import Owner, PairEpoch, PairRecord, is_handover, returns_fence
 from storage_model.pair.replica_state import DataState, PairIdentity, compute_replica_state
 from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.tiebreak import is_p_vol_arbiter
@@ -160,6 +160,8 @@ def _epoch_cause(before: PairRecord, new: PairEpoch, sites: SiteNames, leaving: 
         return "a host won the quorum volume"
     if old.sole_writer and new.winner == "":
         return "an administrator lifted the fence; all hosts can write to the group until the next win"
+    if returns_fence(old, new) and new.epoch == old.epoch + 1:
+        return f"the owner's RESERVE has failed, so the fence returns to {new.winner}"
     if new.owner is None and old.owner is not None and not is_handover(old, new):
         return "the owner released the quorum volume"
 

@@ -95,6 +95,10 @@ class Admission:
         ``attention`` is the unit attention that the command would report; if it is raised, the caller must clear it.
         Each rare condition is guarded by one cheap test, to keep the data path fast.
         """
+        # A change counts for the return of the fence, whichever check refuses it.
+        if lu.write_fence.former and row.writes and not lu.write_fence.note_change(nexus):
+            return ScsiStatus.RESERVATION_CONFLICT
+
         # The order of the checks is the status precedence of SAM-5 5.3.3. The peer has checked the reservations for a
         # command that it forwards.
         if (
@@ -160,6 +164,8 @@ class Admission:
         """
         if lu.stale_nexuses and nexus in lu.stale_nexuses:
             return False
+        if row.writes and lu.write_fence.former:
+            return False  # the general path notes the first write after a win
         try:
             return self.check(lu, nexus, row, b"", None) is _GOOD
         except (CheckCondition, VolumeError):

@@ -75,6 +75,8 @@ class LocalUnit:
         writes = [task for task in lu.tasks.all() if _is_write(task)]
         losers = {nexus for nexus in self._server.nexuses.logged_in if fence.excludes(nexus)}
         aborted = [task for task in writes if fence.excludes(task.nexus)]
+        for task in aborted:
+            fence.note_change(task.nexus)
         abort_for_sender(self._server.transports, lu, aborted, losers, None)
 
         # A write that an earlier win has aborted may still be running. A dormant one will never start.
@@ -85,6 +87,13 @@ class LocalUnit:
     @property
     def losers_drained(self) -> Event:
         return self._lu.write_fence.drained
+
+    @property
+    def former_winner(self) -> str:
+        return self._lu.write_fence.former
+
+    def seal_fence(self, *, is_sealed: bool) -> None:
+        self._lu.write_fence.is_sealed = is_sealed
 
     def on_resized(self) -> None:
         self._lu.on_capacity_changed()

@@ -63,6 +63,13 @@ class Detached:
     def set_winner(self, initiator_name: str) -> None:
         return
 
+    @property
+    def former_winner(self) -> str:
+        return ""
+
+    def seal_fence(self, *, is_sealed: bool) -> None:
+        return
+
     def on_resized(self) -> None:
         return
 

@@ -9,7 +9,7 @@ import logging
 from typing import Protocol
 
 from storage_model.nexus import ITNexus
-from storage_model.pair.record import Owner
+from storage_model.pair.record import MIRRORED_STATES, Owner, PairRecord
 from storage_model.standards.scsi_task import ScsiStatus
 
 log = logging.getLogger("pairvol.pair")
@@ -64,6 +64,20 @@ class OwnerNexus:
         """The owner of an active/active quorum volume, at either array. Its ownership ends with its session."""
         self._nexuses = nexuses
         self._pair_name = pair
+        self._returned: dict[tuple[int, bool], str] = {}
+
+    def return_fence(self, former: str, record: PairRecord) -> None:
+        """Let ``former`` write instead of the owner, until the pair leaves the epoch of ``record`` or is suspended."""
+        self._returned = {(record.committed.epoch, record.state in MIRRORED_STATES): former}
+
+    def cancel_return(self) -> bool:
+        """Undo :meth:`return_fence`, and return True if it was called."""
+        returned, self._returned = self._returned, {}
+        return bool(returned)
+
+    def find_returned(self, record: PairRecord) -> str:
+        """Return the host of :meth:`return_fence` if that applies to ``record``, or else ""."""
+        return self._returned.get((record.committed.epoch, record.state in MIRRORED_STATES), "")
 
     def continue_from(self, before: "OwnerNexus") -> None:
         """Keep the nexus that acted for the owner in ``before``, which this object replaces."""

@@ -102,7 +102,10 @@ def _no_protection() -> Protection:
 
 def _list_winners(replicas: Iterable[Replica]) -> list[str]:
     """Return the winner, or "", of each active/passive quorum disk among ``replicas``."""
-    return [each.record.find_sole_writer(each.identity.serial) for each in replicas if each.identity.is_won_by_claim]
+    disks = (each for each in replicas if each.identity.is_won_by_claim)
+    return [
+        each.owner.find_returned(each.record) or each.record.find_sole_writer(each.identity.serial) for each in disks
+    ]
 
 
 def _can_yield(replica: Replica) -> bool:

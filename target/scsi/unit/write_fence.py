@@ -32,14 +32,27 @@ class WriteFence:
         self.winner = ""
         """The initiator name of that host, or "" if all hosts may."""
         self.scope: FenceScope | None = None
+        self.former = ""
+        """The previous winner, until it or the present one tries to change the LU; otherwise ""."""
+        self.is_sealed = False
+        """True while the arrays decide whether the fence returns to ``former``. Neither host may change the LU."""
         self.drained = Event()
         """Set once the writes that other hosts had in flight at the last win have ended."""
         self.drained.set()
         self._logged: set[str] = set()
 
     def set_winner(self, winner: str) -> None:
+        self.former = self.winner if winner else ""
         self.winner = winner
         self._logged.clear()
+
+    def note_change(self, nexus: ITNexus) -> bool:
+        """Note that ``nexus`` tries to change the LU, while there is a ``former`` winner. Return False to refuse it."""
+        if nexus.initiator_name == self.winner and self.is_sealed:
+            return False
+        if nexus.initiator_name in (self.former, self.winner):
+            self.former = ""
+        return True
 
     def add_contender(self, nexus: ITNexus) -> None:
         """Note that the host of ``nexus`` competes for the quorum disk."""
