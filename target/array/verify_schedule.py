@@ -42,6 +42,13 @@ class _Seen:
     copy: CopyProgress | None = None
     verify: VerifyProgress | None = None
     paused_until: float = 0.0  # monotonic
+    running: VerifyProgress | None = None
+    doubts: tuple[float, ...] = ()
+    """Those of both sites when the verify ``running`` was first seen. It may have passed the cause of a later one."""
+
+    def note_running(self, verify: VerifyProgress, doubts: tuple[float, ...]) -> None:
+        if verify is not self.running:
+            self.running, self.doubts = verify, doubts
 
 
 class VerifySchedule:
@@ -81,6 +88,8 @@ class VerifySchedule:
             await self._records.save(name, Verification())
         for name, control in pairs.items():
             reported = at_peer.get(name) or Verification()
+            if (verify := control.replica.copy.verify_progress) is not None:
+                self._seen[name].note_running(verify, _list_doubts(self._records.get(name), reported))
             if self._has_news(name, control.replica, reported):
                 await self._records.save(name, self._update(control.replica, reported))
 
@@ -93,7 +102,7 @@ class VerifySchedule:
         for rank, (name, control) in enumerate(pairs.items()):
             if name in at_peer and self._is_due(control.replica, at_peer[name], rank / len(pairs)):
                 log.info("pair %s: starting a scheduled verify", name)
-                control.verify()
+                self._seen[name].note_running(control.verify(), _list_doubts(self._records.get(name), at_peer[name]))
                 self._is_verifying = True
                 return
 
@@ -118,7 +127,7 @@ class VerifySchedule:
         if (verify := self._take_ended_verify(replica)) is not None:
             outcome = _classify(verify)
             problem = verify.abort_reason if outcome is Outcome.FAILED else ""
-            last = replace(following, outcome=outcome, problem=problem, doubts=_list_doubts(own, at_peer))
+            last = replace(following, outcome=outcome, problem=problem, doubts=self._seen[replica.identity.name].doubts)
         elif _can_verify(replica) and (self._take_full_copy(replica) or last is None):
             last = replace(following, doubts=() if last is None else last.ended_doubts)
 

@@ -12,6 +12,7 @@ from storage_model.pair.states import PairRole, Refusal
 from storage_model.volume import MediumFailure
 from target.replication.control.votes import Votes
 from target.replication.resync.images import ResyncImages
+from target.replication.resync.verify_task import VerifyTask
 from target.snapshots.array_snapshots import ArraySnapshots
 from tests.campaigns.simulation.management.steps import GOOD_DATA, SETTLE_SECONDS, Scenario, fill, has_data
 from tests.campaigns.simulation.management.world import World
@@ -91,6 +92,30 @@ async def hosts_read_the_secondary_after_a_foreign_write_to_the_primary(world: W
     assert await has_data(world, "db", GOOD_DATA)
 
 
+async def foreign_write_behind_a_running_verify_starts_another(world: World) -> None:
+    await world.must("pair swap db")
+    await fill(world, "db", GOOD_DATA, flushes=True)
+    berlin = world.sites["berlin"]
+    doubt = berlin.array.storage.verifications.doubt
+    compare = VerifyTask._try_compare
+
+    async def compare_and_wait(task: VerifyTask, regions: range) -> bool:
+        is_compared = await compare(task, regions)
+        await asyncio.sleep(SETTLE_SECONDS)
+        return is_compared
+
+    with patch.object(VerifyTask, "_try_compare", compare_and_wait):
+        await berlin.process.start(doubt("db"))
+        await asyncio.sleep(SETTLE_SECONDS / 2)
+        assert not berlin.array.volumes["db"].control.replica.copy.verify_progress.is_done
+        with (berlin.disk.root / "db.img").open("r+b") as file:
+            file.seek(4096)
+            file.write(b"foreign")
+        await berlin.process.start(doubt("db"))
+    await asyncio.sleep(3 * SETTLE_SECONDS)
+    assert await has_data(world, "db", GOOD_DATA)
+
+
 @pytest.mark.parametrize(
     "scenario",
     [
@@ -98,6 +123,7 @@ async def hosts_read_the_secondary_after_a_foreign_write_to_the_primary(world: W
         repair_at_the_limit_of_snapshots_needs_a_confirmation,
         repair_whose_snapshot_fails_needs_a_confirmation,
         repeated_repair_reuses_its_snapshot,
+        foreign_write_behind_a_running_verify_starts_another,
         hosts_read_the_secondary_after_a_foreign_write_to_the_primary,
     ],
 )
