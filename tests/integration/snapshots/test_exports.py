@@ -26,7 +26,16 @@ from tests.support.disk_user import GOOD, DiskUser
 from tests.support.fault_commands import read_letters
 from tests.support.managed_sites import ManagedSites
 from tests.support.management import local_cli, manage
-from tests.support.snapshot_array import FILE, NEW, OTHER, list_states, make_config, running, snapshot_and_overwrite
+from tests.support.snapshot_array import (
+    FILE,
+    NEW,
+    OLD,
+    OTHER,
+    list_states,
+    make_config,
+    running,
+    snapshot_and_overwrite,
+)
 
 APP = "iqn.2026-11.org.example:app"
 BACKUP = "iqn.2026-11.org.example:backup"
@@ -235,6 +244,7 @@ async def test_lun_that_the_host_remembers_is_the_last_choice(tmp_path: Path) ->
 
 async def test_writes_to_an_export_survive_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with running(tmp_path, FILE + OTHER) as array:
+        await array.units[0].volume.write(1 << 16, OLD)  # zeros would need no space
         await snapshot_and_overwrite(array)
         exported = await array.snapshots.create(["other"], "other", "s")
         await array.snapshots.export(exported, {"other": SnapshotExport(BACKUP, 2, "0" * 32, 1 << 20)})
