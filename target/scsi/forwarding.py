@@ -200,7 +200,9 @@ class _OutgoingCommand:
 
             offset, fua = self._write
             self._sent_bytes = start + length
-            piece = pair.forward_write(offset + start, data[start : start + length], fua=fua, beat=task.peer_heartbeat)
+            part = data[start : start + length]
+            beat = task.peer_heartbeat
+            piece = pair.forward_write(offset + start, part, fua=fua, beat=beat, is_yielding=self.is_yielding)
             # A WRITE that yields the link to another volume sends only one piece per round.
             if self._sent_bytes == len(data) or self.is_yielding:
                 return [*pieces, piece]

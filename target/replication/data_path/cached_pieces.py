@@ -1,8 +1,8 @@
 """The one flush of a long write that is replicated in pieces, so that it yields to other volumes. [C]
 
 With FUA, each piece would wait for a flush of both disks. The pieces are cached instead, and both replicas are flushed
-before the command gets GOOD. The command holds an exclusive lock of the logical unit on its range, so each write in
-that range is one of its pieces.
+before the command gets GOOD. The command holds an exclusive lock of the logical unit on its range, so each write of
+the P-VOL in that range is one of its pieces.
 """
 
 from collections.abc import Iterator

@@ -128,7 +128,7 @@ class CommandForwarder:
         return None if outcome is None or outcome.status is OUTCOME_UNKNOWN else outcome
 
     def forward_write(
-        self, offset_bytes: int, data: Buffer, *, fua: bool, beat: int | None
+        self, offset_bytes: int, data: Buffer, *, fua: bool, beat: int | None, is_yielding: bool
     ) -> Coroutine[Any, Any, ForwardedOutcome]:
         """Send a host's write to the P-VOL's array at once. The returned coroutine ends like :meth:`forward`."""
         peer = self._replica.peer
@@ -136,7 +136,8 @@ class CommandForwarder:
             return self._wait_for_peer(writes=True)
         reply: asyncio.Future[Frame | LinkDown] = asyncio.Future()
         beat = peer.heartbeat.last_received if beat is None else beat
-        self._forwarded_writes.send([(offset_bytes, data)], partial(_set_reply, reply), fua=fua, beat=beat)
+        on_reply = partial(_set_reply, reply)
+        self._forwarded_writes.send([(offset_bytes, data)], on_reply, fua=fua, beat=beat, is_yielding=is_yielding)
         return self._finish_write(reply)
 
     async def _wait_for_peer(self, *, writes: bool) -> ForwardedOutcome:

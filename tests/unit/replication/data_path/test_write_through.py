@@ -13,6 +13,7 @@ from storage_model.standards.scsi_pages import unmap_parameter_list
 from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.failover import monitor
 from target.replication.replica import failover_state
+from target.scsi.commands import block as block_commands
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import write_cdb
 from tests.support.plain_write import submit_write
@@ -338,3 +339,27 @@ async def test_forwarded_long_write_fails_if_the_primary_is_lost_before_its_flus
     await fail_over(active, active.b)
     assert not await writing
     active.a.disk.volume.release()
+
+
+async def test_forwarded_write_is_not_cached_as_a_piece_of_a_later_long_write(active, monkeypatch):
+    wait_for_link = block_commands.wait_for_link
+    is_admitted = asyncio.Event()
+
+    async def admit_short_write_late(task, *args, **kwargs):
+        if len(task.data_out) == BLOCK:
+            await is_admitted.wait()
+        return await wait_for_link(task, *args, **kwargs)
+
+    monkeypatch.setattr(block_commands, "wait_for_link", admit_short_write_late)
+    monkeypatch.setattr(active.b.lu, "batch_volume", None)  # as if the link were full
+    short_write = asyncio.create_task(write(active.b, LBA, "short"))
+    await active.quiet()
+    active.a.disk.volume.hold("write", times=1)
+    long_write = start_long_write(active.b)
+    await active.a.disk.volume.until_held("write")
+
+    is_admitted.set()
+    await active.quiet()
+    active.a.disk.volume.release()
+    assert await short_write and await long_write
+    assert [call.fua for call in active.b.disk.volume.calls_of("write") if call.offset_bytes == LBA * BLOCK] == [True]
