@@ -15,6 +15,7 @@ from target.replication.failover import monitor
 from target.replication.replica import failover_state
 from target.scsi.commands import block as block_commands
 from target.testing.harness.waiting import wait_until
+from target.volumes.unflushed_writes import UnflushedWrites
 from tests.support.cdbs import write_cdb
 from tests.support.plain_write import submit_write
 from tests.support.two_sites.array import BLOCK, block
@@ -363,3 +364,16 @@ async def test_forwarded_write_is_not_cached_as_a_piece_of_a_later_long_write(ac
     active.a.disk.volume.release()
     assert await short_write and await long_write
     assert [call.fua for call in active.b.disk.volume.calls_of("write") if call.offset_bytes == LBA * BLOCK] == [True]
+
+
+async def test_long_write_suspends_the_pair_if_another_flush_has_found_its_pieces_dropped(pair, monkeypatch):
+    unflushed = UnflushedWrites()
+    monkeypatch.setattr(pair.a.replica.volume, "unacknowledged", unflushed.unacknowledged)
+    pair.a.disk.volume.hold("flush")
+    writing = start_long_write(pair.a)
+    await pair.a.disk.volume.until_held("flush")
+
+    unflushed.mark_all_lost(pair.a.replica.size_bytes)
+    pair.a.disk.volume.release()
+    assert not await writing
+    assert pair.a.replica.state is PairState.PSUE and pair.a.replica.dirty.is_out_of_sync(0)
