@@ -91,6 +91,17 @@ async def test_unpaired_volume_skips_holes(unmapped: list[int]) -> None:
         assert unmapped == [3] and is_empty(pair)
 
 
+async def test_unpaired_volume_skips_a_hole_only_once_it_is_durable() -> None:
+    async with Pair(quorum=False) as pair:
+        disk = pair.a.disk.volume
+        await pair.a.write(0, "old")
+        await disk.unmap(0, REGION_BYTES)  # of a command that still waits for its flush
+        pieces = [(0, REGION_BYTES)]
+        assert await pair.a.volume.skip_holes(pieces) == pieces
+        disk.power_cut()
+        assert is_empty(pair)
+
+
 async def test_volume_without_a_pair_reports_the_pieces_without_data(pair: Pair) -> None:
     await pair.a.write(REGION_BLOCKS + 1, "island")
     await take_snapshot(pair.a)
