@@ -175,6 +175,7 @@ class NbdVolume(NetworkVolume):
         self._read_only = read_only
         self._needs_first_flush = not read_only  # a killed array may have left writes in the server's cache
         self._use_connection(connection)
+        self._writes_in_flight: list[_Write] = []
         self._unflushed: deque[_Write] = deque()
         self._unflushed_bytes = 0
         self._flushed_count = 0  # total number of writes flushed
@@ -239,11 +240,16 @@ class NbdVolume(NetworkVolume):
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         """Write zeroes, which punches holes if possible. NBD trim is not used because a server may ignore it.
 
-        A range that already reads as zeros is left alone, because some servers allocate space for zeroes.
+        A range that already reads as zeros is left alone, because some servers allocate space for zeroes. That does not
+        apply if the zeros may be those of a write in flight, which the next flush would not cover.
         """
         for at, length in self._split_request(length_bytes):
-            if not await self._is_known_zero(offset_bytes + at, length):
-                await self._write_and_retain(_Write(offset_bytes + at, length))
+            start = offset_bytes + at
+            if not await self._is_known_zero(start, length) or self._has_write_in_flight(start, length):
+                await self._write_and_retain(_Write(start, length))
+
+    def _has_write_in_flight(self, start: int, length: int) -> bool:
+        return any(-each.length_bytes < each.offset_bytes - start < length for each in self._writes_in_flight)
 
     async def _is_known_zero(self, offset_bytes: int, length_bytes: int) -> bool:
         with suppress(MediumFailure):  # the write may repair the range
@@ -328,7 +334,11 @@ class NbdVolume(NetworkVolume):
         if self._unflushed_bytes >= MAX_UNFLUSHED_BYTES:
             await self.flush()
         counters = self.io_counters.writes
-        await self._timed_request(counters, lambda done: self._submit_write(change, partial(retain, done)))
+        self._writes_in_flight.append(change)
+        try:
+            await self._timed_request(counters, lambda done: self._submit_write(change, partial(retain, done)))
+        finally:
+            self._writes_in_flight.remove(change)
 
     def _submit_write(self, change: _Write, done: DoneCallback) -> None:
         if change.data or not self._can_zero:

@@ -87,6 +87,24 @@ async def test_all_methods_agree_on_an_export(server, layers):
         await volume.close()
 
 
+async def test_unmap_does_not_rely_on_the_hole_of_one_that_has_no_reply_yet(server, monkeypatch):
+    await server.start("nbdkit", "file", server.file)
+    volume = await server.volume()
+    await volume.write(0, X * 16, fua=True)
+    submit_write = volume._submit_write
+    replies = []
+    with monkeypatch.context() as patch:
+        patch.setattr(volume, "_submit_write", lambda write, done: submit_write(write, lambda _: replies.append(done)))
+        first = asyncio.create_task(volume.unmap(0, len(X) * 16))
+        await wait_until(lambda: replies, what="the hole")
+
+    await volume.unmap(0, len(X) * 16)
+    assert not volume.skip_flush()
+    replies[0](None)
+    await first
+    await volume.close()
+
+
 async def test_qcow2_volume_survives_a_restart_of_qemu_nbd(
     server: Server, tmp_path: Path, require_tool: Callable[[str], str]
 ) -> None:
