@@ -126,6 +126,8 @@ class LinkTransport:
     """Set when the array begins to stop, so that :meth:`stop` reports that to the peer."""
     has_peer_stopped = False
     """True from the peer's clean stop until the next connection."""
+    peer_certificate = b""
+    """The certificate that the peer presented in the latest handshake, in DER format; empty without TLS."""
     _on_handlers_done: asyncio.Event | None = None  # exists while the link stops
 
     def __init__(
@@ -155,8 +157,6 @@ class LinkTransport:
         self.sites = sites or SiteNames()
         self.tls = tls
         self.explain_wrong_user = explain_wrong_user
-        self.peer_certificate = b""
-        """The certificate that the peer presented in the latest handshake, in DER format; empty without TLS."""
         self.probe = LinkProbe(self._open_probe if self.is_dialer else None, self.send)
         self._peer_addresses: Sequence[tuple[str, int]] = ()
         self.reached_address = ("", 0)
