@@ -54,7 +54,7 @@ def with_empty_peer(record: PairRecord, serials: tuple[str, str], *, rebuild: bo
         should_rebuild=rebuild,
         is_survivor_stale=record.is_known_stale(serial) and is_known_to_lack_data(record, serial),
         size_bytes=record.required_bytes,
-        write_cache=record.write_cache,
+        write_cache=None,  # the new array may run the previous release
     )
 
     # Open votes, mismatches and a failure of the peer's disk all concerned the lost array.
