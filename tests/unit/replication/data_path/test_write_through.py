@@ -11,6 +11,7 @@ from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_pages import unmap_parameter_list
 from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.volume import InTransition
 from target.replication.failover import monitor
 from target.replication.replica import failover_state
 from target.scsi.commands import block as block_commands
@@ -377,3 +378,13 @@ async def test_long_write_suspends_the_pair_if_another_flush_has_found_its_piece
     pair.a.disk.volume.release()
     assert not await writing
     assert pair.a.replica.state is PairState.PSUE and pair.a.replica.dirty.is_out_of_sync(0)
+
+
+async def test_flush_of_a_long_write_does_not_count_during_a_tiebreak(active, monkeypatch):
+    """The peer that answers the flush may have restarted, and lost its pieces."""
+    replica = active.a.replica
+    with pytest.raises(InTransition, match="tiebreak"):
+        async with active.a.control.flushing_once(0, len(LONG_DATA)):
+            await active.a.volume.write(0, LONG_DATA)
+            monkeypatch.setattr(replica.group, "is_partitioned", True)
+    assert replica.dirty.is_out_of_sync(0)
