@@ -158,6 +158,13 @@ class PersistentReservation(Stored, frozen=True):
         """True if there is a registration or a SCSI-2 reservation."""
         return bool(self.registrations) or self.holder is not None
 
+    @property
+    def holders(self) -> Collection[ITNexus]:
+        """The nexuses that hold the persistent reservation (SPC-4 5.13.10)."""
+        if self.reservation_type is None:
+            return ()
+        return self.registrations.keys() if self.holder is None else (self.holder,)
+
     def is_holder(self, nexus: ITNexus) -> bool:
         """Return True if the nexus is a reservation holder (SPC-4 5.13.10). Sharing the holder's key is not enough."""
         if self.reservation_type is None:

@@ -16,6 +16,7 @@ from storage_model.errors import CheckCondition
 from storage_model.formats import Stored, Uint8, required
 from storage_model.nexus import ITNexus
 from storage_model.reservations.persistent import PersistentReservation, ReservationChange
+from storage_model.reservations.unit import VoidTest
 from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_persistent_reservation import (
     MAXIMUM_LIST_LENGTH,
@@ -83,13 +84,13 @@ class PrOutRequest(Stored, frozen=True):
         return self._make_nexus(self.nexus.initiator_name, self.nexus.isid, self.nexus.target_port)
 
     def parse_action(
-        self, isids: IsidLookup
+        self, isids: IsidLookup, is_void: VoidTest | None = None
     ) -> tuple[Callable[[PersistentReservation], ReservationChange | None], int]:
         """Parse the parameter list. Return a function that applies this request to a ``PersistentReservation``.
 
         The second return value is the offset of the APTPL bit's byte in the parameter list, for error reports. This
         method raises ``CheckCondition`` only for an invalid parameter list length. The returned function raises it for
-        all other errors, and returns None for RESERVATION CONFLICT.
+        all other errors, and returns None for RESERVATION CONFLICT. A RESERVE replaces a reservation that ``is_void``.
         """
         if isinstance(self.service_action, Scsi2Action):
             return self._apply_scsi2, 0
@@ -107,7 +108,7 @@ class PrOutRequest(Stored, frozen=True):
         parameters = BasicParameters.decode(data)
         if self.service_action is _Action.REGISTER and parameters.spec_i_pt and length < _FIRST_TRANSPORT_ID_BYTE:
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)
-        return partial(self._apply_basic, isids, parameters), _FLAGS_BYTE
+        return partial(self._apply_basic, isids, is_void, parameters), _FLAGS_BYTE
 
     def _apply_scsi2(self, state: PersistentReservation) -> ReservationChange | None:
         match self.service_action:
@@ -119,7 +120,7 @@ class PrOutRequest(Stored, frozen=True):
                 return ReservationChange(state if state.scsi2_holder is None else replace(state, holder=None))
 
     def _apply_basic(
-        self, isids: IsidLookup, parameters: BasicParameters, state: PersistentReservation
+        self, isids: IsidLookup, is_void: VoidTest | None, parameters: BasicParameters, state: PersistentReservation
     ) -> ReservationChange | None:
         """Apply a PR OUT service action other than REGISTER AND MOVE. Return None for RESERVATION CONFLICT."""
         nexus = self.requester
@@ -149,7 +150,11 @@ class PrOutRequest(Stored, frozen=True):
 
         match action:
             case _Action.RESERVE:
-                return state.reserve(nexus, parameters.key, scope, type_code)
+                change = state.reserve(nexus, parameters.key, scope, type_code)
+                if change is None and is_void is not None and is_void(state, nexus):
+                    released = replace(state, reservation_type=None, holder=None)
+                    return released.reserve(nexus, parameters.key, scope, type_code)
+                return change
             case _Action.RELEASE:
                 return state.release(nexus, parameters.key, scope, type_code)
             case _Action.CLEAR:

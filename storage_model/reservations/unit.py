@@ -4,10 +4,15 @@ Both kinds belong to an I_T nexus. Another session of the same host is the holde
 port and target port. The two kinds are mutually exclusive, so one object manages both.
 """
 
+from collections.abc import Callable
 from enum import Enum
+from typing import TypeAlias
 
 from storage_model.nexus import ITNexus
 from storage_model.reservations.persistent import PersistentReservation
+
+VoidTest: TypeAlias = Callable[[PersistentReservation, ITNexus], bool]
+"""A function that returns True if the persistent reservation of a state must not exclude a nexus."""
 
 
 class Exclusion(Enum):
@@ -55,14 +60,14 @@ class Reservation:
         """The holder of a SCSI-2 reservation, local or replicated for an active/active pair, or None."""
         return self.holder or self.persistent.scsi2_holder
 
-    def exclusion_for(self, nexus: ITNexus) -> Exclusion:
+    def exclusion_for(self, nexus: ITNexus, is_void: VoidTest | None = None) -> Exclusion:
         """Return the access that the current reservation, of either kind, denies to ``nexus``."""
         if self.conflicts(nexus):
             return Exclusion.EVERYTHING
-        committed = _exclusion_for(self.persistent, nexus)
+        committed = _exclusion_for(self.persistent, nexus, is_void)
         if self.in_doubt is None or committed is Exclusion.ACCESS:
             return committed
-        in_doubt = _exclusion_for(self.in_doubt, nexus)
+        in_doubt = _exclusion_for(self.in_doubt, nexus, is_void)
         return committed if in_doubt is Exclusion.NOTHING else in_doubt
 
     def reserve(self, nexus: ITNexus) -> bool:
@@ -129,10 +134,10 @@ class Reservation:
         self.is_reserved = nexus is not None or any(each and (each.reservation_type or each.holder) for each in states)
 
 
-def _exclusion_for(state: PersistentReservation, nexus: ITNexus) -> Exclusion:
+def _exclusion_for(state: PersistentReservation, nexus: ITNexus, is_void: VoidTest | None) -> Exclusion:
     kind = state.reservation_type
     if kind is None and state.holder not in (None, nexus):
         return Exclusion.EVERYTHING
-    if kind is None or state.grants_access(nexus):
+    if kind is None or state.grants_access(nexus) or (is_void is not None and is_void(state, nexus)):
         return Exclusion.NOTHING
     return Exclusion.ACCESS if kind.is_exclusive_access else Exclusion.WRITING

@@ -107,6 +107,7 @@ class Array:
             build_report=self.report,
             audit_pair_control=lambda *command: self.command_log.begin_pair_control(self.portal, *command),
             list_allowed_hosts=lambda lun, known: self.portal.access.list_hosts(lun, known),
+            is_read_only_host=lambda name: self.portal.access.is_read_only(name),
             saved_attachments=self._attachment_store,
             clock=time.monotonic,
             should_log_reset=RateLimitedLog(logging.getLogger("pairvol.scsi"), *SESSION_LOG_BURSTS).should_log,

@@ -172,7 +172,8 @@ class GatewayUnit:
             # state, or returns None for a conflict.
             members = (self._gateway.member, *record.members.values())
             ports = tuple(sorted({group for member in members for group in member.groups}))
-            decide, _ = replace(order, target_ports=ports).parse_action(self._reservation.find_isids)
+            unit = self._reservation
+            decide, _ = replace(order, target_ports=ports).parse_action(unit.find_isids, unit.is_void)
 
             is_conflict = state.scsi2_holder is not None and not isinstance(action, Scsi2Action)  # SPC-2 5.5.1
             change = None if is_conflict or aborted() else decide(state)

@@ -102,6 +102,16 @@ class AccessControl:
             return ALLOW_ALL
         return AccessRule(mask=LunMask(self.open_luns, can_see_exports=False)) if self.open_luns else None
 
+    def is_read_only(self, name: str) -> bool:
+        """Return True if the initiator ``name`` may log in, but from every address only to read."""
+        masks = []
+        for rule in self.rules:
+            if rule.matches_name(name):
+                masks.append(rule.mask)
+                if not rule.addresses:
+                    break  # no login reaches the later rules
+        return bool(masks) and all(mask is not None and mask.read_only for mask in masks)
+
     def list_named_hosts(self) -> list[str]:
         """Return the initiators that a rule names without a pattern."""
         names = {normalise_name(rule.initiator) for rule in self.rules if rule.initiator != NOBODY}

@@ -9,20 +9,19 @@ runs it once per batch. The order follows the status precedence of SAM-5 5.3.3 a
 4. The replica of a paired LU is current, unless the command only describes the LU or manages its pair.
 5. No forbidden CDB bit is set.
 6. The medium is ready and, for a write, not write-protected.
-7. If the LU's consistency group has a quorum disk, no other host has last won it, unless the command changes nothing.
+7. If the command changes the LU, its host is neither read-only nor fenced (``target.scsi.unit.restriction``).
 8. The pair or gateway of the LU allows the access. Only its owner may write to a quorum disk, or change its LU.
 
 RESERVATION CONFLICT and DATA PROTECT are *final*: hosts do not retry them on another path. The device server reports
 them for a paired LU only after the pair has confirmed that this path works.
 """
 
-from collections.abc import Mapping
+from functools import partial
 from struct import Struct
 from typing import Final
 
 from storage_model.errors import CheckCondition
 from storage_model.nexus import ITNexus
-from storage_model.reservations.unit import Exclusion
 from storage_model.standards.scsi_cdb import RESERVE_OPCODES, MaintenanceOut, OperationCode
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
@@ -33,8 +32,9 @@ from target.scsi.unit.alua import TargetPortGroups
 from target.scsi.unit.command_context import invalid_field
 from target.scsi.unit.command_row import CommandRow, ReservationRule
 from target.scsi.unit.logical_unit import LogicalUnit, UnitCoordinator
-from target.scsi.unit.lun_mask import LunMask
+from target.scsi.unit.nexus_table import NexusTable
 from target.scsi.unit.reservations import is_conflict
+from target.scsi.unit.restriction import Restriction, changes_unit, find_restriction, is_challenge, is_void
 from target.scsi.unit.task import PEER_NEXUS
 
 _CDB_WORDS: Final = Struct(">QQ")
@@ -59,32 +59,21 @@ def _runs_on_any_replica(row: CommandRow) -> bool:
     )
 
 
-def _changes_unit(row: CommandRow) -> bool:
-    """Return True for a command such as MODE SELECT, which can change the LU without accessing the medium.
-
-    A challenger needs RESERVE, and EXTENDED COPY and SET TARGET PORT GROUPS check the LUs that they affect.
-    """
-    if row.touches_medium or row.operation_code in RESERVE_OPCODES:
-        return False
-    if row.operation_code in (OperationCode.EXTENDED_COPY, OperationCode.MAINTENANCE_OUT):
-        return False
-    return row.reservation_rule in (ReservationRule.WRITE, ReservationRule.START, ReservationRule.ALLOW_REMOVAL)
-
-
 _ANY_REPLICA: Final = frozenset(
     (row.operation_code, row.service_action) for row in COMMAND_ROWS if _runs_on_any_replica(row)
 )
 _ON_DEPARTING_PATH: Final = _ANY_REPLICA - {(OperationCode.TEST_UNIT_READY, None)}
-_CHANGES_UNIT: Final = frozenset(row.operation_code for row in COMMAND_ROWS if _changes_unit(row))
+_NEED_NO_OWNER: Final = frozenset((*RESERVE_OPCODES, OperationCode.EXTENDED_COPY))
+"""The changes that any session may send to a quorum disk. A copy checks each of its writes."""
 _PORT_UNAVAILABLE: Final = AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_UNAVAILABLE_STATE
 
 
 class Admission:
-    """The admission check of one array. ``masks`` is the live mapping of LUN masks, by nexus."""
+    """The admission check of one array."""
 
-    def __init__(self, port_groups: TargetPortGroups, masks: Mapping[ITNexus, LunMask]) -> None:
+    def __init__(self, port_groups: TargetPortGroups, nexuses: NexusTable) -> None:
         self._port_groups = port_groups
-        self._masks = masks
+        self._nexuses = nexuses
 
     def check(
         self, lu: LogicalUnit, nexus: ITNexus, row: CommandRow, cdb: bytes, attention: AscAscq | None
@@ -100,11 +89,12 @@ class Admission:
             return ScsiStatus.RESERVATION_CONFLICT
 
         # The order of the checks is the status precedence of SAM-5 5.3.3. The peer has checked the reservations for a
-        # command that it forwards.
+        # command that it forwards. Only a conflict is worth the test for a void reservation.
         if (
             lu.reservation.is_reserved
             and nexus is not PEER_NEXUS
             and is_conflict(lu.reservation.exclusion_for(nexus), row, cdb)
+            and is_conflict(lu.reservation.exclusion_for(nexus, partial(is_void, self._nexuses, lu)), row, cdb)
         ):
             return ScsiStatus.RESERVATION_CONFLICT
         if attention is not None and not (attention is AscAscq.MODE_PARAMETERS_CHANGED and cdb[0] in _MODE_SENSE):
@@ -134,17 +124,13 @@ class Admission:
 
         if not lu.is_accessible:
             _check_accessible(lu, row)
-        if row.writes:
-            if lu.is_write_protected:
-                raise CheckCondition(SenseKey.DATA_PROTECT, lu.write_protect_code)
-            if self._masks and nexus in self._masks and self._masks[nexus].read_only:
-                raise CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
+        if row.writes and lu.is_write_protected:
+            raise CheckCondition(SenseKey.DATA_PROTECT, lu.write_protect_code)
 
-        winner = lu.write_fence.winner
-        if winner and winner != nexus.initiator_name and lu.pair is not None and _is_fenced(lu, nexus, row, cdb):
-            if cdb:  # the fast path also checks for writes that no host has sent
-                lu.write_fence.log_refusal(lu.pair.status, nexus, row.name, is_event=not lu.pair.is_quorum)
-            return ScsiStatus.RESERVATION_CONFLICT
+        is_change = row.writes if row.touches_medium else changes_unit(row, cdb)
+        restriction = find_restriction(self._nexuses, lu, nexus) if is_change else None
+        if restriction is not None and not (restriction is Restriction.FENCED and is_challenge(lu, cdb)):
+            return _refuse(lu, nexus, row, cdb, restriction)
 
         # Last, because a write that gets this far may make its host the owner of a quorum volume.
         if coordinator is None or nexus is PEER_NEXUS:
@@ -153,7 +139,7 @@ class Admission:
             return coordinator.access_status(nexus, writes=row.writes)
 
         # The owner's RESERVE holds only at its own array and until a reset, but a STOP would reach it from anywhere.
-        if lu.pair is not None and row.operation_code in _CHANGES_UNIT and is_conflict(Exclusion.EVERYTHING, row, cdb):
+        if lu.pair is not None and is_change and row.operation_code not in _NEED_NO_OWNER:
             return lu.pair.owner_status(nexus)
         return _GOOD
 
@@ -172,13 +158,14 @@ class Admission:
             return False
 
 
-def _is_fenced(lu: LogicalUnit, nexus: ITNexus, row: CommandRow, cdb: bytes) -> bool:
-    """Return True if the command would change the LU, and the winner of its group's quorum disk excludes the sender."""
-    if nexus is PEER_NEXUS or not lu.write_fence.excludes(nexus):
-        return False
-    if row.writes or row.operation_code == OperationCode.EXTENDED_COPY:
-        return True
-    return row.operation_code in _CHANGES_UNIT and is_conflict(Exclusion.EVERYTHING, row, cdb)
+def _refuse(lu: LogicalUnit, nexus: ITNexus, row: CommandRow, cdb: bytes, restriction: Restriction) -> ScsiStatus:
+    """Return the status for a change of the LU by a restricted host. Raises CheckCondition."""
+    if restriction is Restriction.READ_ONLY:
+        if row.operation_code not in RESERVE_OPCODES:
+            raise CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
+    elif cdb and lu.pair is not None:  # without a CDB, the fast path checks for writes that no host has sent
+        lu.write_fence.log_refusal(lu.pair.status, nexus, row.name, is_event=not lu.pair.is_quorum)
+    return ScsiStatus.RESERVATION_CONFLICT
 
 
 def _check_accessible(lu: LogicalUnit, row: CommandRow) -> None:

@@ -22,8 +22,6 @@ class FaultHooks:
 
     def __init__(self, active: Sequence[object] = ()) -> None:
         self.active = active
-        self.contenders: set[str] | None = None
-        """The only hosts that the winner of a quorum disk fences, or None for all. A RESERVE of the disk adds one."""
 
     @property
     def allows_set_faults(self) -> bool:

@@ -4,6 +4,9 @@ from asyncio import Event
 from collections.abc import Collection, Mapping
 
 from storage_model.nexus import ITNexus
+from storage_model.standards.scsi_cdb import OperationCode
+from storage_model.standards.scsi_mode import CONTROL_SWP, ModePage
+from storage_model.standards.scsi_sense import AscAscq
 from target.catalog.tuning import Tuning
 from target.scsi.commands.table import find_row
 from target.scsi.device_server import DeviceServer
@@ -11,6 +14,7 @@ from target.scsi.unit.aborts import abort_for_sender
 from target.scsi.unit.activity import VolumeActivity
 from target.scsi.unit.alua_report import announce_changes
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
+from target.scsi.unit.restriction import changes_unit, is_challenge
 from target.scsi.unit.task import ScsiTask
 
 
@@ -21,7 +25,6 @@ class LocalUnit:
         self._server = server
         self._lu = lu
         self.activity = VolumeActivity(server.activity, lu.activity)
-        lu.write_fence.scope = server.faults
 
     def is_busy(self) -> bool:
         return self._lu.operation is not None or self._lu.is_restoring
@@ -71,18 +74,39 @@ class LocalUnit:
             return
         fence.set_winner(initiator_name)
 
-        # The admission check stops the losers' later writes. It has already passed those that are in the task set.
-        writes = [task for task in lu.tasks.all() if _is_write(task)]
+        # The admission check stops the losers' later changes. It has already passed those that are in the task set.
+        changes = [task for task in lu.tasks.all() if _is_change(lu, task)]
         losers = {nexus for nexus in self._server.nexuses.logged_in if fence.excludes(nexus)}
-        aborted = [task for task in writes if fence.excludes(task.nexus)]
+        aborted = [task for task in changes if fence.excludes(task.nexus)]
         for task in aborted:
             fence.note_change(task.nexus)
         abort_for_sender(self._server.transports, lu, aborted, losers, None)
+        if initiator_name:
+            self._clear_obstacles()
 
         # A write that an earlier win has aborted may still be running. A dormant one will never start.
         fence.drained = Event()
-        running = [task for task in writes if task.is_aborted and not lu.tasks.is_dormant(task)]
+        running = [task for task in changes if task.is_aborted and not lu.tasks.is_dormant(task)]
         lu.tasks.call_when_ended(running, fence.drained.set)
+
+    def _clear_obstacles(self) -> None:
+        """End a SCSI-2 reservation, a STOP UNIT and a software write protection from before the win.
+
+        Each array does so itself, because a loser can no longer undo them. Its persistent reservation is void.
+        """
+        lu = self._lu
+        is_quorum = lu.pair is not None and lu.pair.is_quorum  # its reservation is part of the arbitration
+        holder = lu.reservation.holder
+        if holder is not None and lu.write_fence.excludes(holder) and not is_quorum:
+            lu.reservation.drop(holder)
+
+        lu.is_started = True
+        if lu.is_software_write_protected:
+            byte, mask = CONTROL_SWP
+            lu.mode_pages[ModePage.CONTROL][byte] &= ~mask
+            lu.apply_mode_pages()
+            if not is_quorum:  # a unit attention could make a RESERVE fail
+                lu.unit_attentions.establish(AscAscq.MODE_PARAMETERS_CHANGED)
 
     @property
     def losers_drained(self) -> Event:
@@ -99,7 +123,13 @@ class LocalUnit:
         self._lu.on_capacity_changed()
 
 
-def _is_write(task: ScsiTask) -> bool:
-    """Return True for a command that changes the medium. The writes of an EXTENDED COPY are tasks of their own."""
-    row = find_row(task.cdb.ljust(16, b"\0"))
-    return row is not None and row.writes
+def _is_change(lu: LogicalUnit, task: ScsiTask) -> bool:
+    """Return True for a command that a fenced host must not finish.
+
+    The writes of an EXTENDED COPY are tasks of their own, so a win need not wait for a copy between other LUs.
+    """
+    cdb = task.cdb.ljust(16, b"\0")
+    row = find_row(cdb)
+    if row is None or row.operation_code == OperationCode.EXTENDED_COPY:
+        return False
+    return changes_unit(row, cdb) and not is_challenge(lu, cdb)

@@ -35,14 +35,17 @@ class TaskManagement:
     async def manage_tasks(
         self, nexus: ITNexus, function: TaskFunction, lun: int, referenced_tag: int
     ) -> TaskFunctionResponse:
-        """Execute a task management function. No aborted task writes after this returns COMPLETE (SAM-5 7)."""
+        """Execute a task management function. No aborted task writes after this returns COMPLETE (SAM-5 7).
+
+        A function of a read-only host affects only its own nexus. A fenced host needs resets for its challenge.
+        """
+        is_read_only = self._nexuses.is_read_only(nexus)
         if function in (TaskFunction.TARGET_WARM_RESET, TaskFunction.TARGET_COLD_RESET):
-            if function is TaskFunction.TARGET_COLD_RESET and self._nexuses.has_lun_list(nexus):
-                # A cold reset would also end sessions that use LUs hidden from this nexus (RFC 7143 §11.5.1).
+            if function is TaskFunction.TARGET_COLD_RESET and (is_read_only or self._nexuses.has_lun_list(nexus)):
+                # A cold reset would also end sessions on LUs that this nexus may not see or change (RFC 7143 §11.5.1).
                 return TaskFunctionResponse.AUTHORIZATION_FAILED
             units = list(self._nexuses.visible_units(nexus).values())
-            self._log_request(nexus, function, "reset", units)
-            return await self._reset_with_peers(nexus, units, AscAscq.SCSI_BUS_RESET_OCCURRED)
+            return await self._reset_for(nexus, function, units, AscAscq.SCSI_BUS_RESET_OCCURRED)
 
         if function is TaskFunction.TASK_REASSIGN:
             return TaskFunctionResponse.REASSIGN_NOT_SUPPORTED
@@ -53,15 +56,14 @@ class TaskManagement:
         if unit is None or nexus in unit.stale_nexuses:
             return TaskFunctionResponse.LUN_DOES_NOT_EXIST
         if function is TaskFunction.LOGICAL_UNIT_RESET:
-            self._log_request(nexus, function, "reset", [unit])
-            return await self._reset_with_peers(nexus, [unit], AscAscq.BUS_DEVICE_RESET_FUNCTION_OCCURRED)
+            return await self._reset_for(nexus, function, [unit], AscAscq.BUS_DEVICE_RESET_FUNCTION_OCCURRED)
 
         if function is TaskFunction.ABORT_TASK:
             task = unit.tasks.find(nexus, referenced_tag)
             if task is None:
                 return TaskFunctionResponse.TASK_DOES_NOT_EXIST
             await abort_and_wait(unit, [task])
-        elif function is TaskFunction.ABORT_TASK_SET:
+        elif function is TaskFunction.ABORT_TASK_SET or (function is TaskFunction.CLEAR_TASK_SET and is_read_only):
             await abort_and_wait(unit, unit.tasks.find_by_nexus(nexus))
         elif function is TaskFunction.CLEAR_TASK_SET:
             self._log_request(nexus, function, "aborted all commands of", [unit])
@@ -70,6 +72,20 @@ class TaskManagement:
             if not is_tas_set(unit):  # the other nexuses get a unit attention instead of a status (SAM-5 5.6)
                 for other in cleared_nexuses - {nexus}:
                     unit.unit_attentions.establish(condition, only=other)
+        return TaskFunctionResponse.COMPLETE
+
+    async def _reset_for(
+        self, sender: ITNexus, function: TaskFunction, units: Sequence[LogicalUnit], condition: AscAscq
+    ) -> TaskFunctionResponse:
+        """Execute the reset that a host has requested."""
+        if not self._nexuses.is_read_only(sender):
+            self._log_request(sender, function, "reset", units)
+            return await self._reset_with_peers(sender, units, condition)
+
+        # A refusal would make the host's error recovery escalate, although it only needs its own commands to end.
+        for lu in units:
+            await abort_and_wait(lu, lu.tasks.find_by_nexus(sender))
+            lu.unit_attentions.establish(condition, only=sender)
         return TaskFunctionResponse.COMPLETE
 
     def _log_request(self, sender: ITNexus, function: TaskFunction, verb: str, units: Sequence[LogicalUnit]) -> None:

@@ -407,7 +407,7 @@ class Snapshot:
 
 @dataclass(frozen=True, slots=True)
 class VolumeData:
-    """The data of one volume, without an initiator. Faults, reservations and the request history do not apply.
+    """The data of one volume, without an initiator. Faults, fences, reservations and the history do not apply.
 
     A call transfers at most 64 MiB. It raises UserError for an invalid range or if the LUN now has another WWID, and
     VolumeError if the store fails.
@@ -429,7 +429,7 @@ class VolumeData:
         return self.array.thread.run(self.array._testbed.volumes.read_blocks(self.lun, lba, blocks))
 
     def write(self, lba: int, data: Buffer) -> None:
-        """Write whole logical blocks, which survive a power cut. Not possible for a replicated volume."""
+        """Write whole logical blocks, which survive a power cut. A replicated volume gets them at both sites."""
         self._check_wwid()
         self.array.thread.run(self.array._testbed.volumes.write_blocks(self.lun, lba, _check_bytes(data)))
 

@@ -1,5 +1,6 @@
 """One of two sites in the test process: its array, and its hosts with their shims. [IO]"""
 
+import asyncio
 import logging
 from concurrent.futures import Future
 from contextlib import AsyncExitStack
@@ -184,8 +185,6 @@ class Site(IscsiArray):
         volumes = tuple(volume.name for volume in config.volumes)
         added = self.submit(HOST_ADD, HostAddRequest(initiator_name, volumes, near=self.name, chap=True)).result()
         assert added.chap is not None
-        if (contenders := self.testbed.scsi_hooks.contenders) is not None:
-            contenders.add(initiator_name)
 
         url = self.url
         if added.shim is not None:
@@ -222,6 +221,11 @@ class Site(IscsiArray):
         assert self.state_dir is not None
         api = ApiClient.on_admin_socket(self.state_dir, _REQUEST_TIMEOUT_SECONDS)
         return self.thread.submit(api.call(command, request))
+
+    async def write_as_primary(self, pair_name: str, offset_bytes: int, data: bytes) -> None:
+        """Write to a pair for the other site, which awaits this in its own thread. Raises UserError or VolumeError."""
+        self._check_running()
+        await asyncio.wrap_future(self.thread.submit(self._testbed.volumes.write_pair(pair_name, offset_bytes, data)))
 
     def _check_running(self) -> None:
         if not self.is_running:

@@ -195,7 +195,8 @@ class TwoSites(ABC):
         # The sites share the set of replies that faults have falsified, because a host applies a reply from one path to
         # all its paths.
         self.b.testbed.faults.obscured = self.a.testbed.faults.obscured
-        self.a.testbed.scsi_hooks.contenders = self.b.testbed.scsi_hooks.contenders = set()
+        self.a.testbed.volumes.write_at_peer = self.b.write_as_primary
+        self.b.testbed.volumes.write_at_peer = self.a.write_as_primary
 
         # The link is a proxy. It has held back the first connection from site a until now, when site b listens.
         self.link.restore()
@@ -292,8 +293,8 @@ class ArrayPair(TwoSites):
     LUN 0 is the quorum disk ``quorum``. It starts armed, so the first host to send RESERVE through a shim wins it.
     LUN 1 is the volume ``data``, whose P-VOL starts at ``a`` and moves to the site of each winner.
 
-    A winner fences each :meth:`Site.host`, and each initiator that has sent a RESERVE through a shim. Unlike at real
-    sites, other initiators can still write, so that a test can prepare and damage the data.
+    A winner fences every other initiator, as at real sites. ``volume(1).write()`` of either site is not fenced, so a
+    test can still prepare and damage the data.
 
     The group has automatic failover, unless ``fence`` gives it a fence level. With ``witness``, it then survives the
     loss of either site, and otherwise only that of the secondary. The other arguments are those of :class:`TwoSites`,

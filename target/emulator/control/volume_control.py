@@ -2,11 +2,13 @@
 
 import asyncio
 import secrets
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Protocol
 
-from storage_model.errors import UserError
+from storage_model.errors import CheckCondition, UserError
 from storage_model.options.sizes import parse_size
+from storage_model.pair.states import PairRole
 from storage_model.shell import format_command
 from target.array.array import Array
 from target.array.reload import Reloader
@@ -20,6 +22,8 @@ from target.configuration.volume_files import load_volume_option
 from target.configuration.volumes import VolumeConfig
 from target.emulator.control.lookup import find_unit
 from target.emulator.device_profiles.attachment import attach_device_profile
+from target.scsi.commands.block import MAX_VOLUME_WRITE_BYTES
+from target.scsi.unit.command_row import MediumAccess
 from target.scsi.unit.logical_unit import LogicalUnit
 
 MAX_BLOCK_IO_BYTES = 64 << 20
@@ -46,6 +50,8 @@ class VolumeControl:
 
     def __init__(self, testbed: ArrayUnderTest) -> None:
         self._testbed = testbed
+        self.write_at_peer: Callable[[str, int, bytes], Awaitable[None]] | None = None
+        """The :meth:`write_pair` of the other site, if it runs in this process."""
         self._added_volumes: tuple[VolumeConfig, ...] = ()
         self._removed_names: frozenset[str] = frozenset()  # of the volumes in the array's own configuration
         self._grown_bytes: dict[str, int] = {}  # by volume name
@@ -158,16 +164,40 @@ class VolumeControl:
             return bytes(await volume.backend.decrypt(volume.filter).read(*_locate_blocks(volume.unit, lba, blocks)))
 
     async def write_blocks(self, lun: int, lba: int, data: bytes) -> None:
-        """Write whole blocks of an unpaired volume durably, without a SCSI command. Also raises VolumeError."""
+        """Write whole blocks durably, without a SCSI command. A pair replicates them. Also raises VolumeError."""
         async with self._testbed.operation_lock:
             unit = self._find_volume(lun).unit
-            if unit.coordinator is not None:
+            if unit.gateway is not None:
                 raise UserError(f"LUN {lun} is shared with another array", fix="write to it through an initiator")
             blocks, rest = divmod(len(data), unit.block_length)
             if rest or not blocks:
                 raise UserError(f"the data has {len(data)} bytes", fix=f"give blocks of {unit.block_length} bytes")
             offset_bytes, _ = _locate_blocks(unit, lba, blocks)
-            await unit.volume.write(offset_bytes, data, fua=True)
+            if unit.pair is None:
+                await unit.volume.write(offset_bytes, data, fua=True)
+                return
+
+        is_at_peer = unit.pair.status().role is PairRole.S_VOL
+        write = self.write_at_peer if is_at_peer and self.write_at_peer is not None else self.write_pair
+        await write(unit.pair.pair_name, offset_bytes, data)
+
+    async def write_pair(self, pair_name: str, offset_bytes: int, data: bytes) -> None:
+        """Write durably through this array's replica, which must be the primary. Also raises VolumeError."""
+        async with self._testbed.operation_lock:
+            self._testbed.check_running()
+            units = (each.unit for each in self._testbed.array.volumes.values())
+            unit = next((each for each in units if each.pair is not None and each.pair.pair_name == pair_name), None)
+            if unit is None or unit.pair is None or unit.pair.status().role is PairRole.S_VOL:
+                raise UserError(f"pair {pair_name} has its primary at the other site", fix="write to it there")
+
+            try:
+                unit.pair.check_current(MediumAccess.WRITE)
+                for start in range(0, len(data), MAX_VOLUME_WRITE_BYTES):
+                    piece = data[start : start + MAX_VOLUME_WRITE_BYTES]
+                    await unit.volume.write(offset_bytes + start, piece, fua=True)
+            except CheckCondition as error:
+                fix = "write at the site that serves the volume, or wait until the pair is in sync"
+                raise UserError(f"pair {pair_name} accepts no writes at this site: {error}", fix=fix) from None
 
     def _find_volume(self, lun: int) -> ServedVolume:
         self._testbed.check_running()

@@ -80,6 +80,14 @@ class ReservationUnit(Protocol):
         """Return True if ``nexus`` is logged in or has commands in flight."""
         ...
 
+    def permits(self, request: PrOutRequest) -> bool:
+        """Return False if a read-only or fenced host must not make the request. Raises CheckCondition."""
+        ...
+
+    def is_void(self, state: PersistentReservation, nexus: ITNexus) -> bool:
+        """Return True if the reservation must not exclude ``nexus``, because a read-only or fenced host has left it."""
+        ...
+
     def set_state(self, state: PersistentReservation, in_doubt: PersistentReservation | None) -> None:
         """Set the reservation state against which the LU checks commands.
 
@@ -294,7 +302,9 @@ class PairReservations:
             return None  # PR OUT conflicts with a SCSI-2 reservation even for its holder (SPC-2 5.5.1)
         if action is Scsi2Action.END and request.tag != committed.number:
             return ReservationChange(committed.state)
-        return request.parse_action(self._registered_isids)[0](committed.state)
+        if not self.unit.permits(request):
+            return None  # another host has won since the request arrived, or the peer is of the previous release
+        return request.parse_action(self._registered_isids, self.unit.is_void)[0](committed.state)
 
     async def wait_until_current(self) -> None:
         """Wait until the local reservation state is current and no change of it is in doubt.

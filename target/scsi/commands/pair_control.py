@@ -116,6 +116,8 @@ async def _execute(context: CommandContext, command: PairControlOut) -> TaskOutc
     if command.service_action is PairOut.WITHDRAW:
         await _withdraw(lu, claim)
         return TaskOutcome(transfer_length_bytes=command.parameter_list_length)
+    if claim is not None and context.server.nexuses.is_read_only_host(claim.initiator_name):
+        return reservation_conflict(context)  # not even an administrator can make that host the owner
 
     try:
         pair = require_pair(lu)

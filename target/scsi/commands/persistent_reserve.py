@@ -31,6 +31,7 @@ from target.scsi.commands.reserve import (
 )
 from target.scsi.unit.command_context import CommandContext, invalid_parameter
 from target.scsi.unit.reservation_effects import LocalReservations
+from target.scsi.unit.restriction import Restriction, find_restriction
 from target.scsi.unit.task import TaskOutcome
 
 log = logging.getLogger("pairvol.scsi")
@@ -127,6 +128,10 @@ async def persistent_reserve_out(context: CommandContext) -> TaskOutcome:
     lu = context.lu
     task = context.task
     request = _parse_request(context)
+    unit = LocalReservations(context.server, lu)
+    if not unit.permits(request):
+        return await _refuse(context)
+
     if lu.coordinator is not None:
         outcome = await replicate_reservation(context, lu.coordinator, request)
         has_confirmed_key = request.service_action is PrOutAction.RESERVE and outcome.status is ScsiStatus.GOOD
@@ -134,8 +139,7 @@ async def persistent_reserve_out(context: CommandContext) -> TaskOutcome:
             lu.write_results.admitted.add(task.nexus.initiator_name)
         return outcome
 
-    unit = LocalReservations(context.server, lu)
-    decide, aptpl_byte = request.parse_action(unit.find_isids)
+    decide, aptpl_byte = request.parse_action(unit.find_isids, unit.is_void)
     async with unit.lock:
         if task.is_aborted:
             return TaskOutcome()  # never sent to the initiator; the state is unchanged
@@ -156,6 +160,18 @@ async def persistent_reserve_out(context: CommandContext) -> TaskOutcome:
     if aborts_ended is not None:
         await aborts_ended.wait()
     return TaskOutcome(transfer_length_bytes=len(request.parameter_list))
+
+
+async def _refuse(context: CommandContext) -> TaskOutcome:
+    """Return RESERVATION CONFLICT for the request of a read-only or fenced host. Raises CheckCondition."""
+    lu = context.lu
+    nexus = context.task.nexus
+    if lu.pair is not None:
+        await lu.pair.confirm_rejection()  # the host tries no other path after a conflict
+        if find_restriction(context.server.nexuses, lu, nexus) is Restriction.FENCED:
+            command = f"PERSISTENT RESERVE OUT ({context.row.name})"
+            lu.write_fence.log_refusal(lu.pair.status, nexus, command, is_event=not lu.pair.is_quorum)
+    return reservation_conflict(context)
 
 
 def _parse_request(context: CommandContext) -> PrOutRequest:

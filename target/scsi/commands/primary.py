@@ -163,6 +163,8 @@ async def start_stop_unit(context: CommandContext) -> TaskOutcome:
     load_eject = bool(cdb[4] & 0x02)
     if not start and not cdb[4] & 0x04:  # NO_FLUSH
         await lu.volume.flush()
+        if context.task.is_aborted:  # for example by another host's win
+            return TaskOutcome()
 
     if lu.is_removable:
         if load_eject:

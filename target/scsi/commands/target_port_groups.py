@@ -15,6 +15,7 @@ from target.scsi.unit.alua_report import report_groups
 from target.scsi.unit.alua_transition import set_access_states
 from target.scsi.unit.command_context import CommandContext, invalid_field, invalid_parameter
 from target.scsi.unit.logical_unit import GatewayCoordinator
+from target.scsi.unit.restriction import find_restriction
 from target.scsi.unit.task import TaskOutcome
 
 
@@ -62,7 +63,7 @@ async def _switch_gateway(context: CommandContext, gateway: GatewayCoordinator, 
 
     Raises ``CheckCondition`` if the sender is read-only, or if ``states`` does not name exactly one such group.
     """
-    if context.server.nexuses.is_read_only(context.task.nexus):
+    if find_restriction(context.server.nexuses, context.lu, context.task.nexus) is not None:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS)
     active = [group for group, state in states.items() if state is AccessState.ACTIVE_OPTIMIZED]
     if len(active) != 1:

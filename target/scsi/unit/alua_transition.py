@@ -11,6 +11,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.scsi.unit.alua_report import announce_changes
 from target.scsi.unit.command_context import CommandServer
 from target.scsi.unit.nexus_table import NexusTable
+from target.scsi.unit.restriction import find_restriction
 
 log = logging.getLogger("pairvol.scsi")
 
@@ -21,7 +22,7 @@ def set_access_states(
     """Set ALUA states, and establish a unit attention for every nexus except ``by`` (SPC-4 5.15.2.6, 5.15.2.7).
 
     The transition is explicit if the nexus ``by`` requested it, otherwise implicit. Raises ``CheckCondition`` if
-    ``by`` has a restrictive LUN mask, or if another session owns a quorum disk.
+    ``by`` may not see or change every LU, or if another session owns a quorum disk.
 
     Without ``lun``, the states apply to every LU. With it, they apply to the LUs that share the groups of that LU.
     """
@@ -49,10 +50,12 @@ def set_access_states(
 
 def _can_set_access_states(nexuses: NexusTable, nexus: ITNexus) -> bool:
     """Return False if the states would also apply to an LU that ``nexus`` may not see or write."""
-    if nexus in nexuses.masks and nexuses.masks[nexus].is_restrictive:
+    if nexuses.has_lun_list(nexus):
         return False
 
     for lu in nexuses.logical_units.values():
+        if find_restriction(nexuses, lu, nexus) is not None:
+            return False
         if lu.pair is not None and lu.pair.is_quorum:
             is_reserved = lu.reservation.scsi2_holder not in (None, nexus)
             if is_reserved or lu.pair.owner_status(nexus) is not ScsiStatus.GOOD:

@@ -55,11 +55,6 @@ class LunMask:
         """True if the host has its own shim, but that would not arbitrate a RESERVE of this session."""
         return bool(self.shim) and not self.is_relayed
 
-    @property
-    def is_restrictive(self) -> bool:
-        """True if the mask has a LUN list or denies writes."""
-        return self.luns is not None or self.read_only
-
     def permits(self, privilege: Privilege) -> bool:
         """Return True if the nexus may run the operator commands of class ``privilege``."""
         return self.role is not Role.HOST and (privilege is Privilege.MONITOR or not self.read_only)

@@ -1,6 +1,6 @@
 """The I_T nexuses of an array, and what their LUN masks allow."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from storage_model.nexus import ITNexus
 from target.scsi.unit.logical_unit import LogicalUnit
@@ -10,8 +10,10 @@ from target.scsi.unit.lun_mask import NO_RULES, InitiatorLuns, LunMask, MaskedUn
 class NexusTable:
     """The nexuses that are logged in, and their view of ``logical_units``."""
 
-    def __init__(self, logical_units: Mapping[int, LogicalUnit]) -> None:
+    def __init__(self, logical_units: Mapping[int, LogicalUnit], is_read_only_host: Callable[[str], bool]) -> None:
         self.logical_units = logical_units
+        self.is_read_only_host = is_read_only_host
+        """A function that returns True if the access rules let an initiator only read, even if it is not logged in."""
         self.private_luns: dict[int, str] = {}
         """The LUNs that only one initiator sees, whatever the masks allow, with the name of that initiator."""
         self.masks: dict[ITNexus, LunMask] = {}

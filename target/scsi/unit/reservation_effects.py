@@ -5,11 +5,13 @@ from collections.abc import Collection, Iterable
 
 from storage_model.nexus import ITNexus, normalise_name
 from storage_model.reservations.persistent import PersistentReservation
+from storage_model.reservations.request import PrOutRequest
 from storage_model.standards.scsi_persistent_reservation import TransportId
 from storage_model.standards.scsi_sense import AscAscq
 from target.scsi.unit.aborts import abort_for_sender
 from target.scsi.unit.command_context import CommandServer
 from target.scsi.unit.logical_unit import LogicalUnit
+from target.scsi.unit.restriction import is_void, permits_request
 
 
 class LocalReservations:
@@ -32,6 +34,14 @@ class LocalReservations:
     def is_active(self, nexus: ITNexus) -> bool:
         """Return True if the nexus is logged in or has commands in flight."""
         return self._server.nexuses.is_logged_in(nexus) or bool(self._lu.tasks.find_by_nexus(nexus))
+
+    def permits(self, request: PrOutRequest) -> bool:
+        """Return False if a read-only or fenced host must not make the request. Raises CheckCondition."""
+        return permits_request(self._server.nexuses, self._lu, request)
+
+    def is_void(self, state: PersistentReservation, nexus: ITNexus) -> bool:
+        """Return True if the reservation must not exclude ``nexus``, because a read-only or fenced host has left it."""
+        return is_void(self._server.nexuses, self._lu, state, nexus)
 
     def find_isids(self, name: TransportId) -> list[bytes]:
         """Return the ISIDs of all attached or registered ports of the named initiator (SPC-4 7.6.4.6)."""

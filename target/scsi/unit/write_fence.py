@@ -6,7 +6,6 @@ Only the host that has last won that disk may change the LU. ``ReplicaGroup.upda
 import logging
 from asyncio import Event
 from collections.abc import Callable
-from typing import Protocol
 
 from storage_model.event_marks import STEP, EventMarks
 from storage_model.nexus import ITNexus, shorten_name
@@ -19,19 +18,12 @@ MAX_LOGGED_HOSTS = 256
 """The maximum number of hosts that are logged per LU and winner, so that refused writes cannot flood the log."""
 
 
-class FenceScope(Protocol):
-    """The part of ``target.scsi.fault_hooks.FaultHooks`` that limits the fence."""
-
-    contenders: set[str] | None
-
-
 class WriteFence:
     """The host that may change one LU, through any of its sessions."""
 
     def __init__(self) -> None:
         self.winner = ""
         """The initiator name of that host, or "" if all hosts may."""
-        self.scope: FenceScope | None = None
         self.former = ""
         """The previous winner, until it or the present one tries to change the LU; otherwise ""."""
         self.is_sealed = False
@@ -54,16 +46,9 @@ class WriteFence:
             self.former = ""
         return True
 
-    def add_contender(self, nexus: ITNexus) -> None:
-        """Note that the host of ``nexus`` competes for the quorum disk."""
-        if self.scope is not None and self.scope.contenders is not None:
-            self.scope.contenders.add(nexus.initiator_name)
-
     def excludes(self, nexus: ITNexus) -> bool:
-        """Return True if the host of ``nexus`` must not change the LU."""
-        contenders = None if self.scope is None else self.scope.contenders
-        name = nexus.initiator_name
-        return self.winner not in ("", name) and (contenders is None or name in contenders)
+        """Return True if the host of ``nexus`` is fenced."""
+        return self.winner not in ("", nexus.initiator_name)
 
     def log_refusal(
         self, get_status: Callable[[], PairStatus], nexus: ITNexus, command: str, *, is_event: bool

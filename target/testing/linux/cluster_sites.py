@@ -13,7 +13,7 @@ from target.testing.sites import ActiveActivePair, ArrayPair
 class QuorumSites(ArrayPair):
     """Sites with a witness, and a group with a quorum disk and the ``volumes``, which are sizes by name.
 
-    They start without hosts, and a winner fences every other initiator, as at real sites.
+    They start without hosts.
     """
 
     def __init__(self, directory: Path, volumes: Mapping[str, str]) -> None:
@@ -28,7 +28,6 @@ class QuorumSites(ArrayPair):
         self.wait_until_protected()
 
     def _add_hosts(self, site: Site) -> None:
-        site.testbed.scsi_hooks.contenders = None
         site.start_shared_shim(None)
 
 

@@ -132,7 +132,7 @@ FAILOVER = (
     Mutant("data-not-fenced", "a win fences only the quorum disk", SCOPES["failover-loser-release"],
            _only_the_disk_is_fenced, "F9"),
     Mutant("loser-not-drained", "a win neither aborts nor awaits the former owner's writes",
-           SCOPES["failover-loser-in-flight"], lambda: [(local_unit, "_is_write", lambda task: False)], "F9"),
+           SCOPES["failover-loser-in-flight"], lambda: [(local_unit, "_is_change", lambda *_: False)], "F9"),
     Mutant("release-lifts-fence", "a RELEASE lets all hosts write", SCOPES["failover-loser-release"],
            lambda: _forgets_winner(request, "_release_epoch"), "F9"),
     Mutant("takeover-lifts-fence", "a failover lets all hosts write", SCOPES["failover-loser-crash"],

@@ -97,8 +97,7 @@ async def test_write_protected_destination_aborts_the_copy():
 async def test_read_only_nexus_cannot_copy():
     bench = await CopyBench().fill()
     bench.log_in(NEXUS_A, LunMask(None, read_only=True))
-    error = await copy_error(bench, TO_1)
-    assert error.at_destination and str(decode_sense(error.sense)) == "7h 27h/00h"
+    assert str(await bench.refused(TO_1)) == "7h 27h/00h"
 
 
 async def test_stopped_source_or_destination_aborts_the_copy():

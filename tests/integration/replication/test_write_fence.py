@@ -3,19 +3,21 @@
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from pairvol.testing import ArrayPair, Device, ScsiStatus
+from pairvol.testing import ArrayPair, Device, ReservationType, ScsiStatus
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairVerb
 from storage_model.protocol.paced_reserve import PACED_RESERVE_6
 from storage_model.protocol.pair_cdb import PairOut
 from target.testing.site import Site
-from tests.support.cdbs import RESERVE_6, write_cdb
+from tests.support.cdbs import RESERVE_6, read_cdb, write_cdb
 from tests.support.config_sections import PairSpec
+from tests.support.hostile_commands import OWN_KEY, WRITERS_KEY, list_attempts
 from tests.support.quorum_cluster import DATA, QUORUM, cluster
 from tests.support.quorum_sites import send
 
@@ -108,7 +110,115 @@ def test_former_owner_changes_nothing_through_either_array(pair, node, site_name
     assert len(lines) == 2, "one line at each array"
     assert f"the host is fenced, because {new.name} has last won" in lines[0]
     assert lines[0].startswith("volume data: ") and "the quorum disk of group cluster;" in lines[0]
-    assert write(site.device(DATA, retry_unit_attention=True)) is GOOD, "a fixture does not fence a plain device"
+    assert write(site.device(DATA, retry_unit_attention=True)) is CONFLICT, "also a host that has never competed"
+
+
+def attack(sender: Device, check: Callable[[str], None], writer_name: str, but: tuple[str, ...] = ()) -> None:
+    """Send each command of the table, and call ``check`` with its name."""
+    for row, commands in list_attempts(writer_name):
+        for cdb, data in () if row.name in but else commands:
+            sender.send(cdb, write=data)
+        check(row.name)
+
+
+def check_writer(writer: Device, name: str) -> None:
+    assert writer.send(read_cdb(0), read=512).data == b"w" * 512, name
+    assert writer.send(write_cdb(0), write=b"w" * 512).is_good, name
+
+
+@pytest.mark.parametrize("site_name", ["a", "b"])
+def test_no_command_of_a_fenced_host_disturbs_the_winner_or_the_next_win(pair, site_name) -> None:
+    site = getattr(pair, site_name)
+    disk, winner = pair.a.host(QUORUM, "winner"), pair.a.host(DATA, "winner")
+    disk.reserve()
+    name = pair.owner
+    winner.write(0, b"w" * 512)
+    disk.release()  # so that only the fence protects the quorum disk
+
+    check = partial(check_writer, winner)
+    attack(site.host(DATA, "loser"), check, name)
+    attack(site.host(QUORUM, "loser"), check, name, but=("RESERVE_6", "RESERVE_10"))  # which would win
+
+    assert winner.pr_read_keys() == [OWN_KEY]
+    pair.wait_until_armed()
+    disk.reserve()
+
+
+@pytest.mark.parametrize("site_name", ["a", "b"])
+def test_no_command_of_a_read_only_host_disturbs_the_writers_of_an_active_active_pair(active_active_pair, site_name):
+    sites = active_active_pair
+    writers = sites.a.host(), sites.b.host()
+    writers[0].write(0, b"w" * 512)
+    site = getattr(sites, site_name)
+    reader = site.host(name="reader")
+    site.pairvol("host", "set", "reader", "--read-only", "--force")
+    reader.reconnect()
+
+    def check(name: str) -> None:
+        for writer in writers:
+            check_writer(writer, name)
+
+    attack(reader, check, sites.a.add_host())
+    writers[0].reserve()
+    reader.reset()
+    assert write(writers[1]) is CONFLICT, "the reservation has survived the reset"
+
+
+def test_reservation_of_a_host_that_has_become_read_only_blocks_nobody(active_active_pair) -> None:
+    sites = active_active_pair
+    with sites.a.host(name="reader") as reader:
+        reader.pr_register(OWN_KEY)
+        reader.pr_reserve(OWN_KEY, ReservationType.EXCLUSIVE_ACCESS)
+    writers = sites.a.host(), sites.b.host()
+    assert [write(each) for each in writers] == [CONFLICT] * 2
+
+    sites.a.pairvol("host", "set", "reader", "--read-only", "--force")
+    assert [write(each) for each in writers] == [GOOD] * 2
+
+
+@pytest.mark.parametrize("site_name", ["a", "b"])
+def test_former_owners_reserve_does_not_block_the_winner(pair, node, site_name) -> None:
+    site = getattr(pair, site_name)
+    old, new = node(pair.a, "old"), node(site, "new")
+    old.win()
+    old.path(pair.a).reserve()
+    old.quorum.release()
+    new.win()
+
+    winner = new.path(site)
+    assert write(winner) is GOOD
+    winner.pr_register(WRITERS_KEY)  # which a SCSI-2 reservation at either array would refuse
+
+
+def test_former_owners_persistent_reservation_stays_void_after_a_takeover_and_a_restart(pair, node) -> None:
+    old, new = node(pair.a, "old"), node(pair.b, "new")
+    old.win()
+    holder = old.path(pair.a)
+    holder.pr_register(OWN_KEY, aptpl=True)
+    holder.pr_reserve(OWN_KEY, ReservationType.EXCLUSIVE_ACCESS)
+    pair.wait_until_protected()
+
+    pair.a.kill()
+    new.win()
+    assert new.write(pair.b) is GOOD
+    pair.b.restart()
+    pair.wait_until(lambda: new.write(pair.b) is GOOD, what="the winner's write")
+
+    pair.a.restart()
+    pair.wait_until_protected()
+    winner = new.path(pair.b)
+    winner.pr_register(WRITERS_KEY)
+    winner.pr_reserve(WRITERS_KEY, ReservationType.EXCLUSIVE_ACCESS)
+    assert old.path(pair.a).send(read_cdb(0), read=512).status is CONFLICT
+
+
+@pytest.mark.parametrize("lun", [QUORUM, DATA])
+def test_fenced_volume_can_be_written_without_iscsi_at_either_site(pair, node, lun) -> None:
+    node(pair.b, "winner").win()
+    for site in (pair.a, pair.b):
+        data = site.name.encode() * (3 << 20)
+        site.volume(lun).write(1, data)
+        assert pair.a.volume(lun).read(1, 6144) == pair.b.volume(lun).read(1, 6144) == data
 
 
 def test_copy_to_the_group_from_another_volume_is_refused(pair, node) -> None:

@@ -55,8 +55,8 @@ def test_site_reads_its_replica_and_keeps_an_added_volume(active_active_pair: Ac
     disk = active_active_pair.a.device()
     disk.write(0, b"x" * 512)
     assert site.volume().read() == disk.read(0)
-    with pytest.raises(UserError, match="through an initiator"):
-        site.volume().write(0, BLOCK)
+    site.volume().write(1, BLOCK)
+    assert disk.read(1) == BLOCK
     (local := site.add_volume("1M")).write(0, BLOCK)
     site.kill()
     with pytest.raises(UserError, match="killed"):

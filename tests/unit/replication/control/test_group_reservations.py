@@ -15,6 +15,7 @@ from tests.support.two_sites.array import Site
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Group, refusal
 from tests.support.two_sites.reserving_hosts import (
+    CONFLICT,
     GOOD,
     IN_DOUBT,
     NO_VOTE,
@@ -89,8 +90,10 @@ async def test_claim_conflicts_only_with_registrations_of_quorum_volume(
     group.check_p_vols(group.b)
     assert quorum.owner == quorum.nexus()
     assert agreed_reservations(data) == table
-    assert data.at_a.has_access and not data.at_b.has_access
-    assert await data.at_b.preempt(data.at_a) is GOOD  # only the quorum volume has an owner
+    assert await data.at_b.preempt(data.at_a) is CONFLICT  # it is fenced
+    winner = host(data.b, f"host-{quorum.name}", 0xC)
+    assert await winner.register() is GOOD  # only the quorum volume has an owner
+    assert await winner.preempt(data.at_a) is GOOD
     assert await registered.register() is not GOOD
 
 
@@ -154,7 +157,9 @@ async def test_reservations_of_array_that_forced_takeover_prevail(group: Group, 
     assert await host(mine.site, "x", 0xE).register() is GOOD  # committed standalone
     await group.connect()
     assert len(agreed_reservations(data).registrations) == (2 if at == "a" else 3)
-    assert await data.at_a.out(PrOutAction.CLEAR) is GOOD  # committed by both arrays again
+    winner = host(data.a, f"host-{quorum.name}", 0xC)
+    assert await winner.register() is GOOD  # committed by both arrays again
+    assert await winner.out(PrOutAction.CLEAR) is GOOD
     agreed_reservations(data)
 
 

@@ -561,12 +561,14 @@ async def test_an_owner_and_registrations_exclude_each_other(quorum: Setting) ->
         assert await each.register() is CONFLICT
     await quorum.pair.a.control.on_release(quorum.pair.a.nexus())
     await quorum.pair.until(PairState.PSUS)
-    assert await quorum.b.register() is GOOD
+    assert await quorum.b.register() is CONFLICT  # the key of a fenced host would keep all from winning
+    winner = host(quorum.pair.b, f"host-{quorum.pair.a.name}", 0xC)
+    assert await winner.register() is GOOD
     for site in (quorum.pair.a, quorum.pair.b):
         assert await refusal(site.claim()) is Refusal.RESERVED
-    assert await quorum.b.reserve() is GOOD
+    assert await winner.reserve() is GOOD
     assert await quorum.a.answer(write_cdb(0), bytes(512)) is CONFLICT
-    assert await quorum.b.out(PrOutAction.CLEAR) is GOOD
+    assert await winner.out(PrOutAction.CLEAR) is GOOD
     assert await refusal(quorum.pair.a.claim()) is None
 
 
