@@ -82,6 +82,8 @@ def _locate(serial: str) -> Path:
 def _locking(serial: str) -> Iterator[Path]:
     """Yield the path of the record, and exclude other arrays meanwhile."""
     path = _locate(serial)
+    if not path.is_absolute():
+        raise ValueError("the user has no home directory")
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     descriptor = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:

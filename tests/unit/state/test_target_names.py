@@ -53,3 +53,10 @@ def test_name_follows_from_the_images_without_a_usable_record(record, is_damaged
     (record if is_damaged else record.parent).write_text("?")
     for disks in ({0: "a"}, {0: "a", 1: "b"}):
         assert start(disks) == iqn_from_images(SERIAL, disks)
+
+
+def test_no_record_is_written_below_the_working_directory(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", "~")
+    monkeypatch.chdir(tmp_path)
+    assert start({0: "a"}) == iqn_from_images(SERIAL, {0: "a"})
+    assert not list(tmp_path.iterdir())
