@@ -206,6 +206,8 @@ class VolumeFacts(Message, frozen=True, omit_defaults=True):
     epoch: int = 0
     has_lost_power: bool = False
     """True if a power loss may have removed unflushed writes from the replica, and no resync has followed."""
+    has_stopped_uncleanly: bool = False
+    """True after an unclean stop of the primary without a reboot, until the resync source is chosen."""
     is_file_deleted: bool = False
     """True if the array serves a file that has no name left, so that its data is lost when the array stops."""
     writes: tuple[HostWrites, ...] = ()

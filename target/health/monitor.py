@@ -606,6 +606,7 @@ class HealthMonitor:
             has_taken_over=committed.superseded not in ("", self._volumes.config.serial),
             has_lost_tiebreak=tiebreak is not None and tiebreak.has_lost,
             has_lost_power=replica.record.restart is Restart.LOST_POWER,
+            has_stopped_uncleanly=replica.record.restart is Restart.UNCLEAN_STOP,
             quorum_hosts=quorum_hosts,
             has_registrations=replica.identity.is_won_by_claim and bool(unit.reservation.persistent.registrations),
             should_arm=committed.should_arm,

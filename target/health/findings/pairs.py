@@ -315,6 +315,8 @@ def _predict_resync(view: VolumeView, status: PairStatus, subject: str) -> str:
 def _suggest_manual_resync(view: VolumeView, source: str) -> tuple[Fix, ...]:
     if not view.has(StatusFlag.LINK_UP) or _is_group_waiting(view) or list_stalled_sites(view):
         return ()
+    if (replica := view.get_replica(source)) is not None and replica.has_stopped_uncleanly:
+        return ()  # it may have lost its cache, so the arrays are about to choose the source
     return suggest_resync(view, "If it stays suspended (the resync normally starts by itself)", source)
 
 

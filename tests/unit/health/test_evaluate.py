@@ -138,6 +138,13 @@ def test_headline_does_not_blame_the_link_for_a_local_volume() -> None:
     assert health.format_headline() == "NO SERVICE at paris: the restore has not finished; not served: scratch"
 
 
+@pytest.mark.parametrize("is_unclean", [False, True])
+def test_primary_is_not_advised_as_the_source_after_an_unclean_stop(is_unclean):
+    status = replace(SUSPENDED, flags=SUSPENDED.flags | StatusFlag.LINK_UP)
+    health = evaluate(with_volume(PARIS, replace(DB, has_stopped_uncleanly=is_unclean)), BERLIN, status)
+    assert any("--from paris" in command for command in commands(health)) != is_unclean
+
+
 def test_survivor_is_at_risk_and_has_the_only_current_replica() -> None:
     health = evaluate(CUT_OFF, None, replace(SUSPENDED, flags=SUSPENDED.flags | StatusFlag.PEER_STALE))
     assert (health.level, kinds(health)) == (Level.AT_RISK, [Kind.LINK_DOWN, Kind.STALE, Kind.ONLY_REPLICA])
