@@ -42,7 +42,8 @@ def lock_against_qemu(descriptor: int, path: Path, *, read_only: bool) -> None:
         if any(_has_other_holder(descriptor, _USES + each) for each in denied):
             raise UserError(f"volume file {path}: another program has it open for writing", fix=fix)
         if any(_has_other_holder(descriptor, _DENIES + each) for each in used):
-            raise UserError(f"volume file {path}: another program has locked it, as QEMU does a backing file", fix=fix)
+            problem = f"volume file {path}: another program has locked it, as QEMU does a backing file"
+            raise UserError(problem, fix=f"make the volume write-protected, or {fix}")
 
 
 def _has_other_holder(descriptor: int, byte: int) -> bool:

@@ -383,8 +383,12 @@ async def test_long_write_suspends_the_pair_if_another_flush_has_found_its_piece
 async def test_flush_of_a_long_write_does_not_count_during_a_tiebreak(active, monkeypatch):
     """The peer that answers the flush may have restarted, and lost its pieces."""
     replica = active.a.replica
-    with pytest.raises(InTransition, match="tiebreak"):
+
+    async def write_long():
         async with active.a.control.flushing_once(0, len(LONG_DATA)):
             await active.a.volume.write(0, LONG_DATA)
             monkeypatch.setattr(replica.group, "is_partitioned", True)
+
+    with pytest.raises(InTransition, match="tiebreak"):
+        await write_long()
     assert replica.dirty.is_out_of_sync(0)
