@@ -38,7 +38,8 @@ async def observe(world: World, writer: Writer, wwids: dict[str, str]) -> State:
         state[f"{each['site']}: hosts"] = _describe(each)
     for each in (await _query(world, "snapshot list"))["snapshots"]:
         if each["kind"] == "user":
-            subject = f"{each['site']}: snapshot {each['name']} {_TIME.sub('TIME', each['snapshot'])}"
+            volumes = ",".join(each["volumes"])  # unlike the name of their group, they identify it
+            subject = f"{each['site']}: snapshot {volumes} {_TIME.sub('TIME', each['snapshot'])}"
             state[subject] = _describe(each)
     for each in (await _query(world, "site list"))["sites"]:
         state[f"{each['name']}: addresses"] = _describe(each)
