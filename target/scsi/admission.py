@@ -85,7 +85,7 @@ class Admission:
         Each rare condition is guarded by one cheap test, to keep the data path fast.
         """
         # A change counts for the return of the fence, whichever check refuses it.
-        if lu.write_fence.former and row.writes and not lu.write_fence.note_change(nexus):
+        if lu.write_fence.former and _may_change(lu, row, cdb) and not lu.write_fence.note_change(nexus):
             return ScsiStatus.RESERVATION_CONFLICT
 
         # The order of the checks is the status precedence of SAM-5 5.3.3. The peer has checked the reservations for a
@@ -156,6 +156,13 @@ class Admission:
             return self.check(lu, nexus, row, b"", None) is _GOOD
         except (CheckCondition, VolumeError):
             return False
+
+
+def _may_change(lu: LogicalUnit, row: CommandRow, cdb: bytes) -> bool:
+    """Return True for a command that can change the LU or its persistent reservations, other than a challenge."""
+    if row.operation_code == OperationCode.PERSISTENT_RESERVE_OUT:
+        return True
+    return changes_unit(row, cdb) and not is_challenge(lu, cdb)
 
 
 def _refuse(lu: LogicalUnit, nexus: ITNexus, row: CommandRow, cdb: bytes, restriction: Restriction) -> ScsiStatus:

@@ -100,6 +100,7 @@ async def _interrupt(fault: Fault, step: int, world: World) -> None:
     assert not unfenced, unfenced
     replicas = [each for site in world.sites.values() for each in site.array.peer.replicas]
     assert len({each.group.name for each in replicas if each.identity.name in (*VOLUMES, "extra")}) == 1
+    await cluster.winner.write_everywhere()  # a session with a site that has lost power fails only now
     assert ScsiStatus.GOOD in [await cluster.winner.write(site) for site in world.sites]
 
 

@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 
 from initiator_shim.config import DEFAULT_DEADLINE_SECONDS
+from initiator_shim.named_commands import build_command
 from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.control import fence_return
 from tests.campaigns.simulation.management.cell import OUTAGE_SECONDS, SETTLE_SECONDS, Fault, inject
@@ -21,14 +22,17 @@ _SLOW_SECONDS = DEFAULT_DEADLINE_SECONDS + 0.3
 _Action = Callable[[World, FencedCluster], Awaitable[None]]
 
 
-async def _lose_slowly(world: World, cluster: FencedCluster, site: str, meanwhile: _Action | None = None) -> None:
-    """Let the rival's RESERVE time out, because ``site`` is slow to report its claim, which it has committed."""
+async def _lose_slowly(
+    world: World, cluster: FencedCluster, site: str, meanwhile: _Action | None = None, phase: str = "committed"
+) -> None:
+    """Let the rival's RESERVE time out, because ``site`` is slow to save its claim as committed, or as prepared."""
     metadata = world.sites[site].array.peer.controls["quorum"].group.replicas._store
     save = metadata.save_pairs
     is_slow = asyncio.Event()
 
     async def save_slowly(records):
-        if not is_slow.is_set() and "quorum" in records and records["quorum"].committed.owner is not None:
+        epoch = getattr(records.get("quorum"), phase, None)
+        if not is_slow.is_set() and epoch is not None and epoch.owner is not None:
             is_slow.set()
             await asyncio.sleep(_SLOW_SECONDS)
         await save(records)
@@ -97,6 +101,35 @@ async def _keep_noticed(node: str, site: str, world: World) -> None:
 @pytest.mark.parametrize("node", ["winner", "rival"])
 def test_fence_stays_after_a_write_at_either_array(simulate: Callable[[Scenario], None], node: str, site: str) -> None:
     simulate(partial(_keep_noticed, node, site))
+
+
+async def _keep_after_abort(world: World) -> None:
+    """The write is admitted before the claim is prepared, and waits at the gate that the commit has closed."""
+
+    async def write(world: World, cluster: FencedCluster) -> None:
+        assert await cluster.winner.write("berlin") != _GOOD
+
+    cluster = await FencedCluster.create(world)
+    await _lose_slowly(world, cluster, "berlin", write, "prepared")
+    await _expect_writer(world, cluster, cluster.rival.name)
+
+
+def test_fence_stays_after_an_aborted_write(simulate: Callable[[Scenario], None]) -> None:
+    simulate(_keep_after_abort)
+
+
+async def _keep_after_locking(world: World) -> None:
+    async def lock(world: World, cluster: FencedCluster) -> None:
+        await asyncio.sleep(1.0)
+        await cluster.rival.send("berlin", "data", build_command("PREVENT ALLOW MEDIUM REMOVAL", prevent=1).cdb)
+
+    cluster = await FencedCluster.create(world)
+    await _lose_slowly(world, cluster, "berlin", lock)
+    await _expect_writer(world, cluster, cluster.rival.name)
+
+
+def test_fence_stays_after_a_change_that_is_no_write(simulate: Callable[[Scenario], None]) -> None:
+    simulate(_keep_after_locking)
 
 
 async def _keep_after_good(world: World) -> None:
