@@ -139,7 +139,7 @@ async def test_reservation_survives_a_group_takeover(tmp_path: Path) -> None:
             await arrays.mirroring(lun)
         await arrays.b.control(1, PairOut.SPLIT)
         await arrays.a.until(1, PairState.PSUS)
-        claimant = ITNexus("iqn.2026-11.org.pairvol:host-c", bytes.fromhex("00023d00000c"), 1)
+        claimant = ITNexus(f"iqn.2026-11.org.pairvol:{b.name}", bytes.fromhex("00023d00000c"), 1)
         await arrays.a.control(1, PairOut.SWAP_RESYNC, claim=claimant)  # also swaps data0
         assert [(await arrays.a.status(lun)).role for lun in range(2)] == [PairRole.P_VOL] * 2
         assert await equal_tables(arrays) == before
