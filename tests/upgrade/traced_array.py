@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 _MAX_PAYLOAD_BYTES = 8192
+RWF_DSYNC = 0x02  # some builds of Python lack os.RWF_DSYNC
 
 
 class TracedFrame(NamedTuple):
@@ -51,7 +52,7 @@ def _trace_disk(record) -> None:
         setattr(os, name, traced)
 
     wrap("pwrite", lambda data, offset: True)
-    wrap("pwritev", lambda buffers, offset, flags=0: not flags & os.RWF_DSYNC)
+    wrap("pwritev", lambda buffers, offset, flags=0: not flags & RWF_DSYNC)
     wrap("fdatasync", lambda: False)
 
 
