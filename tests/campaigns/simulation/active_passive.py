@@ -69,7 +69,7 @@ class ActivePassiveCluster:
         )
         self.ledger.split_brain_listeners.append(self.registers.on_split_brain)
         self.ledger.incomplete.append(self.registers.incomplete)
-        self.tables = Tables(self.journal, serials, ("data0",), self._writes_alone)
+        self.tables = Tables(self.journal, serials, ("data0",), self._writes_alone, self.ledger.winners)
         self.tables.connected = self._connected
         self.ledger.decided += [self.registers.decided, self.tables.decided]
         self.copies = Copies(self.journal, (a, b), features.pairs)

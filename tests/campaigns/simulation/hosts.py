@@ -212,8 +212,7 @@ class Host(HostMachine):
             self._registers.end_write(write, outcome)
             self._journal.note(self.name, "writes", pair, lbas.start, "value", value, outcome.name)
             self._journal.outcomes[f"write {outcome.value}"] += 1
-        is_fenced = outcome is Outcome.REFUSED and self._ledger.may_be_fenced(pair, self.serial, client.nexus, begin)
-        if outcome is not Outcome.UNKNOWN and not is_fenced:
+        if outcome is not Outcome.UNKNOWN:
             self._tables.accessed(pair, self.serial, nexus, begin, writes=True, good=outcome is Outcome.ACKNOWLEDGED)
         if outcome is Outcome.ACKNOWLEDGED and pair == "quorum0":
             self._ledger.written(pair, self.serial, client.nexus, begin, self._journal.clock())

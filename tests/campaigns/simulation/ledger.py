@@ -13,6 +13,7 @@ from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import PairState, Side
 from tests.campaigns.simulation.invariants import Invariant
 from tests.campaigns.simulation.journal import Journal
+from tests.campaigns.simulation.winners import Winners
 
 
 @dataclass
@@ -36,9 +37,7 @@ class Ledger:
     def __init__(
         self, journal: Journal, serials: tuple[str, str], pairs: tuple[str, ...], group: tuple[str, ...] = ()
     ) -> None:
-        self._fenced_pairs = group if "quorum0" in group else ()
-        self._winners = {serial: [(0.0, "")] for serial in serials}
-        """The winners of the quorum disk that each array has saved, each with the time of that save."""
+        self.winners = Winners(journal, serials, group if "quorum0" in group else ())
         self._journal = journal
         self._serials = serials
         self._records = {(pair, serial): PairRecord() for pair in pairs for serial in serials}
@@ -103,18 +102,8 @@ class Ledger:
 
     def _store(self, serial: str, pair: str, record: PairRecord) -> None:
         self._records[pair, serial] = record
-        winner = record.find_sole_writer(serial)
-        if pair == "quorum0" and winner != self._winners[serial][-1][1]:
-            self._winners[serial].append((self._journal.clock(), winner))
-
-    def may_be_fenced(self, pair: str, serial: str, nexus: ITNexus, begin: float) -> bool:
-        """Return True if another host's win may have excluded ``nexus`` from ``pair`` at any time since ``begin``.
-
-        An array applies a record some time after it is durable, so the winner before that counts too.
-        """
-        winners = self._winners[serial]
-        first = max(0, sum(since < begin for since, _ in winners) - 2)
-        return pair in self._fenced_pairs and any(name not in ("", nexus.initiator_name) for _, name in winners[first:])
+        if pair == "quorum0":
+            self.winners.on_saved(serial, record.find_sole_writer(serial))
 
     def saved(self, serial: str, pair: str, record: PairRecord) -> None:
         """Check and register a pair record that has become durable."""
@@ -264,6 +253,7 @@ class Ledger:
         """Check that a host whose RESERVE returned GOOD was the committed owner at some time during the command."""
         if self.left_behind(pair, serial, begin):
             return
+        self.winners.on_reserved(nexus.initiator_name)
         epochs = self._during(pair, begin, end)
         if not any(_owned_by_host(value, serial, nexus) for value in epochs):
             self._journal.violated(

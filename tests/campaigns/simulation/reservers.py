@@ -163,13 +163,13 @@ class Reserver:
         return held
 
     async def clear(self) -> None:
-        """Check at the end of a run that the host can read keys, register and clear."""
+        """Check at the end of a run that the host can read keys, register and clear, or unregister if it is fenced."""
         for _ in range(_CLEARING_TRIES):
             self._key = 0
             try:
                 await self._read_keys()
                 await self._register()
-                if self._key and await self._send_pr_out(_Out.CLEAR, self._key) is Answer.GOOD:
+                if self._key and await self._remove_key() is Answer.GOOD:
                     return
             except SessionError:
                 pass
@@ -177,6 +177,14 @@ class Reserver:
         self._journal.violated(
             Invariant.RECOVERY, f"{self._fencing.pair}: REGISTER or CLEAR still fails after all faults were repaired"
         )
+
+    async def _remove_key(self) -> Answer:
+        begin = self._journal.clock()
+        answer = await self._send_pr_out(_Out.CLEAR, self._key)
+        may_be_fenced = self._tables.may_be_fenced(self._fencing.pair, self._serial, self._client.nexus, begin)
+        if answer is Answer.CONFLICT and may_be_fenced and self._key:
+            return await self._send_pr_out(_Out.REGISTER, self._key)
+        return answer
 
 
 def _answer(outcome: ScsiOutcome) -> Answer:

@@ -2,12 +2,13 @@
 
 Like :class:`Ledger`, it sees each array's record as it becomes durable, and so knows when an update is committed. Each
 result that a host gets must match the state at some time during the command. Each update must be the effect of one PR
-OUT request on the previous state.
+OUT request on the previous state. Both follow the rules for fenced hosts (``winners.py``).
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from enum import Enum
+from functools import partial
 
 from storage_model.errors import CheckCondition
 from storage_model.nexus import ITNexus
@@ -19,6 +20,7 @@ from storage_model.reservations.request import PrOutRequest
 from storage_model.standards.scsi_cdb import PrOutAction
 from tests.campaigns.simulation.invariants import Invariant
 from tests.campaigns.simulation.journal import Journal
+from tests.campaigns.simulation.winners import Winners, is_fenced, is_refused, is_void
 
 
 class Answer(Enum):
@@ -64,10 +66,12 @@ class PendingRequest:
     victims: frozenset[ITNexus] = frozenset()
     """The nexuses that the request preempted."""
 
-    def change(self, state: PersistentReservation) -> ReservationChange | None:
-        """Return the request's effect on ``state``, or None if it conflicts or is invalid."""
+    def change(self, state: PersistentReservation, winner: str) -> ReservationChange | None:
+        """Return the request's effect on ``state`` under ``winner``, or None if it conflicts or is invalid."""
+        if is_refused(winner, state, self.order):
+            return None
         try:
-            return self.order.parse_action(lambda name: ())[0](state)
+            return self.order.parse_action(lambda name: (), partial(is_void, winner))[0](state)
         except CheckCondition:
             return None
 
@@ -97,7 +101,9 @@ class Tables:
         serials: tuple[str, str],
         pairs: tuple[str, ...],
         writes_alone: Callable[[str, str], bool],
+        winners: Winners,
     ) -> None:
+        self._winners = winners
         self._journal = journal
         self._writes_alone = writes_alone
         self._serials = serials
@@ -115,6 +121,8 @@ class Tables:
         """Per pair, the S-VOL's array while it lacks updates that the P-VOL's array committed alone."""
         self._met = {(pair, serial): -1.0 for pair in pairs for serial in serials}
         """The time at which each array last caught up. Its results before that may be stale."""
+        self._led_until = dict.fromkeys(self._met, -1.0)
+        """The time until which each array had the P-VOL, and so evaluated the requests of its peer's hosts."""
         self.connected: Callable[[str, str], bool] = lambda pair, serial: True
         """Callback (pair, serial) that returns whether the array is connected to its peer."""
         self.checked = 0
@@ -184,8 +192,8 @@ class Tables:
                     f"{pair}: array {serial} committed reservation update {entry.version} without the peer's vote",
                 )
         before = last.state
-        made = [(order, order.change(before)) for order in self._requests[pair]]
-        reasons = [(order, change) for order, change in made if change and change.state == entry.state]
+        made = [(order, self._find_change(order, before, entry.state)) for order in self._requests[pair]]
+        reasons = [(order, change) for order, change in made if change]
         if not reasons:
             self._journal.violated(
                 Invariant.RESERVATION_STATE, f"{pair}: no PR OUT request explains update {entry.version}: {entry.state}"
@@ -198,6 +206,21 @@ class Tables:
             self._requests[pair].remove(reasons[0][0])  # a request takes effect only once
         self._history[pair].append(_Moment(self._journal.clock(), entry))
 
+    def _find_change(
+        self, order: PendingRequest, before: PersistentReservation, after: PersistentReservation
+    ) -> ReservationChange | None:
+        """Return the effect with which the request can have turned ``before`` into ``after``, or None."""
+        return next((each for each in self._list_changes(order, before) if each and each.state == after), None)
+
+    def _list_changes(self, order: PendingRequest, state: PersistentReservation) -> list[ReservationChange | None]:
+        """Return the possible effects of a request on ``state``. Its own array checks it, and then the leader."""
+        own = self._winners.find(order.pair, order.serial, order.begin)
+        if all(is_refused(winner, state, order.order) for winner in own):
+            return [None]
+        peers = self._winners.find(order.pair, self._other(order.serial), order.begin)
+        may_be_forwarded = self._led_until[order.pair, self._other(order.serial)] >= order.begin
+        return [order.change(state, winner) for winner in (own + peers if may_be_forwarded else own)]
+
     def decided(self, pair: str, before: PairEpoch, value: PairEpoch) -> None:
         """Track forced takeovers for a newly committed epoch, and reset the state if the pair was deleted."""
         if pair not in self._history:
@@ -205,6 +228,10 @@ class Tables:
         if before.superseded and not value.superseded:
             self._met[pair, before.superseded] = self._journal.clock()
         self._alone[pair] = value.superseded
+        if before.p_serial:
+            self._led_until[pair, before.p_serial] = self._journal.clock()
+        if value.p_serial:
+            self._led_until[pair, value.p_serial] = float("inf")
         if value.superseded and self._cut_off[pair] == value.p_serial:
             self._continue_from(pair, value.p_serial)
         if value.state is PairState.SMPL and self._latest(pair) != ReservationUpdate():
@@ -241,6 +268,10 @@ class Tables:
     def _may_be_past(self, pair: str, serial: str, begin: float) -> bool:
         return serial in (self._alone[pair], self._cut_off[pair]) or self._met[pair, serial] >= begin
 
+    def may_be_fenced(self, pair: str, serial: str, nexus: ITNexus, begin: float) -> bool:
+        """Return True if another host's win may have excluded ``nexus`` at any time since ``begin``."""
+        return any(is_fenced(winner, nexus) for winner in self._winners.find(pair, serial, begin))
+
     def begin_request(self, pair: str, serial: str, order: PrOutRequest) -> PendingRequest:
         placed = replace(order, port_offset=target_port_offset(serial, self._other(serial)))
         begun = PendingRequest(pair, serial, placed, self._journal.clock())
@@ -261,8 +292,10 @@ class Tables:
                     Invariant.RESERVATION_STATE,
                     f"{subject} ended with {answer.value}, but caused update {order.sole.version}",
                 )
-        changes = [(state, order.change(state)) for state in self._during(order.pair, order.begin)]
-        if answer is Answer.CONFLICT and all(change is not None for _, change in changes):
+        states = self._during(order.pair, order.begin)
+        changes = [(state, change) for state in states for change in self._list_changes(order, state)]
+        may_be_sealed = self._winners.may_be_sealed(order.pair, order.serial, order.order.nexus, order.begin)
+        if answer is Answer.CONFLICT and not may_be_sealed and all(change is not None for _, change in changes):
             self._journal.violated(
                 Invariant.RESERVATION_STATE,
                 f"{subject} got RESERVATION CONFLICT, but no concurrent state conflicts with it",
@@ -338,11 +371,13 @@ class Tables:
         if not good:
             doubts = [doubt for doubt in self._doubts[pair] if doubt.until >= begin]
             states = states + [entry.state for doubt in doubts for entry in (doubt.before, doubt.entry)]
-        if not any(_keeps_out(state, nexus, writes=writes) is not good for state in states):
+        winners = self._winners.find(pair, serial, begin)
+        if all(_keeps_out(state, winner, nexus, writes=writes) is good for state in states for winner in winners):
             what = "writes" if writes else "reads"
             how = "GOOD, but is excluded" if good else "RESERVATION CONFLICT, but nothing excludes it"
             self._journal.violated(
-                Invariant.RESERVATION_STATE, f"{pair}: {nexus.initiator_name} {what} with {how} by {states[-1]}"
+                Invariant.RESERVATION_STATE,
+                f"{pair}: {nexus.initiator_name} {what} with {how} by {states[-1]} and the winners {winners}",
             )
 
     def begin_write(self, value: int, nexus: ITNexus) -> None:
@@ -364,7 +399,8 @@ class Tables:
             if serial == fence.suspended and (self._other(serial), value) in self._landed:
                 continue
             since = self._history[pair][fence.first :]
-            if all(_keeps_out(moment.entry.state, fence.nexus, writes=True) for moment in since):
+            winners = [winner for each in self._serials for winner in self._winners.find(pair, each, since[0].since)]
+            if all(_keeps_out(at.entry.state, winner, fence.nexus, writes=True) for at in since for winner in winners):
                 self._journal.violated(
                     Invariant.FENCING,
                     f"{pair}: write {value} of {fence.nexus.initiator_name} reached array {serial}, although"
@@ -384,8 +420,10 @@ class Tables:
                 )
 
 
-def _keeps_out(state: PersistentReservation, nexus: ITNexus, *, writes: bool) -> bool:
+def _keeps_out(state: PersistentReservation, winner: str, nexus: ITNexus, *, writes: bool) -> bool:
+    if writes and is_fenced(winner, nexus):
+        return True
     kind = state.reservation_type
-    if kind is None or state.grants_access(nexus):
+    if kind is None or state.grants_access(nexus) or is_void(winner, state, nexus):
         return False
     return writes or kind.is_exclusive_access
