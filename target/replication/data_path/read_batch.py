@@ -99,10 +99,7 @@ class ReadBatches:
         return replica.record.committed.epoch, replica.state, replica.current.read
 
     def _is_disk_readable(self) -> bool:
-        replica = self._replica
-        return not (
-            replica.group.is_partitioned or replica.disk_health.has_lost_writes or self._atomic_writes.is_in_use
-        )
+        return not (self._replica.group.is_partitioned or self._volume.has_lost_writes or self._atomic_writes.is_in_use)
 
     def _needs_range_lock(self) -> bool:
         """Return True if the local replica can have data that the peer lacks, and that a takeover would discard."""
