@@ -34,7 +34,8 @@ class Restriction(Enum):
 
 def find_restriction(nexuses: NexusTable, lu: LogicalUnit, nexus: ITNexus) -> Restriction | None:
     """Return the reason why ``nexus`` must not change ``lu``, or None if it may."""
-    if nexuses.masks and nexuses.is_read_only(nexus):
+    mask = nexuses.masks.get(nexus)
+    if mask is not None and mask.read_only:
         return Restriction.READ_ONLY
     # The peer has checked the sender of a command that it forwards.
     if lu.write_fence.winner and nexus is not PEER_NEXUS and lu.write_fence.excludes(nexus):
