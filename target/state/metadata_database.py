@@ -43,6 +43,12 @@ _RECOVERY_HINT = (
 
 def describe_unusable(path: Path | None, error: Exception) -> UserError:
     """Build the error for an unusable database, with recovery advice only if the database is corrupt."""
+    if sqlite3.sqlite_version_info < (3, 37):  # it reports a STRICT table as a syntax error, or as corruption
+        return UserError(
+            f"an array needs SQLite 3.37 or later, but this Python uses {sqlite3.sqlite_version}",
+            fix="install pairvol with a Python that has a newer SQLite, such as conda-forge's",
+        )
+
     damaged = isinstance(error, sqlite3.DatabaseError) and not isinstance(error, sqlite3.OperationalError)
     fix = _RECOVERY_HINT if damaged else ""
     return UserError(f"{path}: cannot be used as the array's metadata: {error}", fix=fix)
