@@ -62,12 +62,16 @@ def find_tcp_user(transport: BaseTransport) -> int | None:
 
 def _may_be_unmapped(user: int) -> bool:
     """Return True if this user namespace shows all the users that it does not map as ``user`` (user_namespaces(7))."""
+    overflow_user = _DEFAULT_OVERFLOW_USER
+    with suppress(OSError):  # ProcSubset=pid hides /proc/sys, but not /proc/self
+        overflow_user = int(Path("/proc/sys/kernel/overflowuid").read_bytes())
+    if user != overflow_user:
+        return False
+
     try:
-        if user != int(Path("/proc/sys/kernel/overflowuid").read_bytes()):
-            return False
         return sum(map(int, Path("/proc/self/uid_map").read_bytes().split()[2::3])) < _ALL_USERS
-    except OSError:  # /proc is restricted, as by ProcSubset=pid
-        return user == _DEFAULT_OVERFLOW_USER
+    except OSError:
+        return True
 
 
 def is_own_user(user: int | None) -> bool:

@@ -4,6 +4,7 @@ import os
 import socket
 import subprocess
 import sys
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -94,3 +95,9 @@ def test_nobody_is_a_known_user_outside_a_user_namespace(require_root):
         connection, transport = accept(listener)
         with connection:
             assert find_tcp_user(transport) == 65534
+
+
+def test_nobody_is_a_known_user_if_proc_sys_is_hidden(require_root, monkeypatch):
+    """A service with ProcSubset=pid is still in the initial user namespace."""
+    monkeypatch.setattr(local_users, "Path", lambda path: Path(path.replace("/proc/sys/", "/proc/hidden/")))
+    test_nobody_is_a_known_user_outside_a_user_namespace(require_root)
