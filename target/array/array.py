@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
 from storage_model.formats import to_json_value
-from storage_model.nexus import ITNexus
+from storage_model.nexus import ITNexus, normalise_name
 from storage_model.pair.timeouts import STOP_FLUSH_TIMEOUT_SECONDS
 from storage_model.process.listening_sockets import ListeningSockets, probe_addresses
 from storage_model.process.local_users import is_own_or_shim_user
@@ -245,6 +245,7 @@ class Array:
             await self._check_is_not_running()
             if self.events is not None:
                 self.events.start()
+            self.server.nexuses.knows_rule = self._knows_rule
             await self.volumes.start(self.peer)
             if self.is_named_after_images:
                 await self._name_after_images()
@@ -276,6 +277,11 @@ class Array:
             addresses.append(self.config.setup.local_link_address)
         if self.storage.state_dir is not None and not await probe_addresses(addresses):
             self.sockets.has_address.clear()
+
+    def _knows_rule(self, nexus: ITNexus) -> bool:
+        """Return True if ``nexus`` is at a port of this array, or if both sites have the same rule for its host."""
+        shared = (normalise_name(rule.initiator) for rule in self.config.access if rule.is_shared)
+        return nexus.target_port in self.server.port_groups or nexus.initiator_name in shared
 
     async def _name_after_images(self) -> None:
         """Replace the default target name with one under which no LUN has had another disk."""

@@ -160,6 +160,8 @@ class AccessConfig(ChapConfig, frozen=True, kw_only=True):
     shim: Annotated[bool | None, FILE_ONLY] = None
     """Which [shim](security.md#shims) the host must use to reserve an active/passive quorum disk. See
     [the values of `shim`](#values-of-shim)."""
+    is_shared: Annotated[bool, NOT_A_KEY] = False
+    """True if the rule comes from the catalog, so that the peer has it too."""
 
     def check(self) -> None:
         if self.luns is not None and self.volumes is not None:

@@ -222,6 +222,7 @@ def derive_access_rules(catalog: Catalog, serial: str) -> Iterator[AccessConfig]
             read_only=host.is_read_only,
             near=host.near == own_serial if host.near else None,
             shim=True,
+            is_shared=True,
             chap_user=None if host.chap is None else host.chap.user,
             chap_secret_value=_make_secret(host.chap),
             mutual_user=None if host.mutual is None else host.mutual.user,

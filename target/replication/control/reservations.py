@@ -304,7 +304,10 @@ class PairReservations:
             return ReservationChange(committed.state)
         if not self.unit.permits(request):
             return None  # another host has won since the request arrived, or the peer is of the previous release
-        return request.parse_action(self._registered_isids, self.unit.is_void)[0](committed.state)
+        return request.parse_action(self._registered_isids, self._is_void)[0](committed.state)
+
+    def _is_void(self, state: PersistentReservation, nexus: ITNexus) -> bool:
+        return self.unit.is_void(translate_ports(state, self._first_port), translate_nexus(nexus, self._first_port))
 
     async def wait_until_current(self) -> None:
         """Wait until the local reservation state is current and no change of it is in doubt.

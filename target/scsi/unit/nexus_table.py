@@ -14,6 +14,8 @@ class NexusTable:
         self.logical_units = logical_units
         self.is_read_only_host = is_read_only_host
         """A function that returns True if the access rules let an initiator only read, even if it is not logged in."""
+        self.knows_rule: Callable[[ITNexus], bool] = lambda nexus: True
+        """A function that returns False for a nexus of another array, if that array may have another rule for it."""
         self.private_luns: dict[int, str] = {}
         """The LUNs that only one initiator sees, whatever the masks allow, with the name of that initiator."""
         self.masks: dict[ITNexus, LunMask] = {}

@@ -99,7 +99,7 @@ def is_void(nexuses: NexusTable, lu: LogicalUnit, state: PersistentReservation, 
 
     # A reservation that still admits a writer is the fence of that writer's cluster.
     admitted = state.registrations if state.reservation_type.admits_registrants else state.holders
-    return all(nexuses.is_read_only_host(each.initiator_name) for each in admitted)
+    return all(nexuses.is_read_only_host(each.initiator_name) and nexuses.knows_rule(each) for each in admitted)
 
 
 def has_only_losers_keys(lu: LogicalUnit, nexus: ITNexus) -> bool:
