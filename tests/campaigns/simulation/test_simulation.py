@@ -50,6 +50,11 @@ def test_write_that_was_read_during_a_copy_is_read_at_the_s_vol_once_it_is_in_sy
     assert not run_seed(283).violations
 
 
+def test_proposal_of_an_ended_connection_does_not_overtake_the_next_status() -> None:
+    """A slow S-VOL gets to a resync after two reconnections, between which the P-VOL has changed the keys alone."""
+    assert not run_seed(428).violations
+
+
 def test_seeds_cover_each_fault_schedule_and_option() -> None:
     drawn = [draw_features(seed) for seed in range(200)]
     active_active = [features for features in drawn if features.is_active_active]
