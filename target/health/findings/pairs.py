@@ -340,7 +340,7 @@ def _check_blocks(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
     if status.mismatches:
         text = f"mismatch: verify found different data in {_format_extents(status.mismatches)}"
         changed = view.volume.changed_site
-        fixes = _suggest_repair(status, changed) if view.is_replicating else suggest_resync(view)
+        fixes = _suggest_repair(view, status) if view.is_replicating else suggest_resync(view)
         detail = "a repair keeps the overwritten data in a snapshot (see pairvol snapshot list, export and delete)"
         if changed:
             text += f"; the store at {changed} was changed outside pairvol"
@@ -354,11 +354,22 @@ def _check_blocks(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
         yield view.report(Kind.VERIFY_FAILED, "the last verify has failed", last.problem, fix)
 
 
-def _suggest_repair(status: PairStatus, changed_site: str) -> Iterator[Fix]:
-    """Yield the repair from each site. That which keeps the data of ``changed_site`` comes last."""
+def _suggest_repair(view: VolumeView, status: PairStatus) -> Iterator[Fix]:
+    """Yield the repair from each site. That which keeps the data of a changed store comes last."""
+    changed_site = view.volume.changed_site
+    owner_site = next((each.sites.of(each.owner_serial) for each in view.group if _pins_primary(each)), "")
     for side in sorted(advise_resync(status), key=lambda side: status.site_of(side) == changed_site):
-        repair = advise_repair(status.group_name, status.argument_of(side))
-        yield Fix.of(f"To keep the data of {status.site_of(side)}", *repair)
+        site = status.site_of(side)
+        condition = f"To keep the data of {site}{', with that change' if site == changed_site else ''}"
+        if owner_site in ("", site):
+            yield Fix.of(condition, *advise_repair(status.group_name, status.argument_of(side)))
+        else:
+            yield Fix.of(f"{condition}, move the cluster's service to a node at {site}, and repeat", advise("health"))
+
+
+def _pins_primary(status: PairStatus) -> bool:
+    """Return True for a quorum disk whose group changes its primary only if another host wins."""
+    return status.is_won_by_claim and status.owner is not None
 
 
 def _format_extents(extents: Extents) -> str:

@@ -44,6 +44,8 @@ async def rename_group(context: Context, request: GroupRenameRequest) -> GroupRe
         group = _find_group(context, request)
         if group.name == request.new_name:  # the command is a repetition
             await context.present(Plan())
+            if request.name != group.name:
+                context.note(f"nothing was renamed: there is no group {request.name}, and {group.name} exists already")
             await change.commit(lambda catalog: catalog, *map(name_volume, group.volumes))
         else:
             await context.present(await _plan(change, group, request))
@@ -77,8 +79,11 @@ async def resume_renaming(context: Context, request: GroupRenameRequest) -> None
 
 
 def _find_group(context: Context, request: GroupRenameRequest) -> Group:
-    """Return the group under its old name, or else under the new one. Raises UnknownName."""
+    """Return the group under its old name, or else under the new one. Raises UserError."""
     groups = context.array.volumes.groups.by_name
+    member = context.array.volumes.groups.members.get(request.name)
+    if member is not None and request.name not in groups and member.group != request.new_name:
+        raise UserError(f"{request.name} is a volume, not a group", fix=f"give the name of its group, {member.group}")
     if (group := groups.get(request.name) or groups.get(request.new_name)) is None:
         name = request.name
         raise UnknownName(f"there is no group {name} at {context.site}{suggest_name(name, groups)}", name)

@@ -51,6 +51,9 @@ def test_hosts_snapshots_and_schedules_follow_the_name(simulate: Callable[[Scena
 async def _check_refusals(world: World) -> None:
     await FencedCluster.create(world)
     await expect_refusal(world, "group rename shpo store", "there is no group shpo")
+    await expect_refusal(world, "group rename data log", "data is a volume, not a group; give the name of its group")
+    reply = await world.pairvol("group rename shpo log")  # the same as a repetition, which must succeed
+    assert reply.status == 0 and "nothing was renamed: there is no group shpo" in reply.output + reply.error
     await expect_refusal(world, "group rename shop log", "already has a group log")
     await expect_refusal(world, "group rename shop solo", "of a volume outside that group")
     await expect_refusal(world, "volume set shop --group store", f"pairvol {_RENAME}")

@@ -9,12 +9,14 @@ import pytest
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairRefused
 from storage_model.pair.states import PairRole, Refusal
+from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
 from target.replication.control.votes import Votes
 from target.replication.resync.images import ResyncImages
 from target.replication.resync.verify_task import VerifyTask
 from target.snapshots.array_snapshots import ArraySnapshots
-from tests.campaigns.simulation.management.steps import GOOD_DATA, SETTLE_SECONDS, Scenario, fill, has_data
+from tests.campaigns.simulation.management.fenced_cluster import FencedCluster
+from tests.campaigns.simulation.management.steps import GOOD_DATA, SETTLE_SECONDS, Scenario, fill, has_data, list_advice
 from tests.campaigns.simulation.management.world import World
 
 _REPAIR = "pair resync db --wait --accept data:db"
@@ -92,6 +94,31 @@ async def hosts_read_the_secondary_after_a_foreign_write_to_the_primary(world: W
     assert await has_data(world, "db", GOOD_DATA)
 
 
+async def advice_repairs_a_cluster_whose_owner_is_at_the_changed_site(world: World) -> None:
+    cluster = await FencedCluster.create(world)
+    assert await cluster.winner.reserve() == ScsiStatus.GOOD
+    berlin = world.sites["berlin"]
+    with (berlin.disk.root / "data.img").open("r+b") as file:
+        file.seek(8192)
+        file.write(b"foreign")
+    await berlin.process.start(berlin.array.storage.verifications.doubt("data"))
+    await asyncio.sleep(SETTLE_SECONDS)
+    report = " ".join((await world.pairvol("health")).output.split())
+    assert "To keep the data of paris, move the cluster's service to a node at paris" in report
+    assert "--to paris" not in report
+
+    await cluster.winner.release()
+    assert await cluster.rival.reserve() == ScsiStatus.GOOD
+    await asyncio.sleep(SETTLE_SECONDS)
+    (repair,) = (each for each in await list_advice(world) if "--to paris" in each)
+    for line in repair.split(" && "):
+        await world.must(line.removeprefix("pairvol "))
+        assert await cluster.rival.write("paris") == ScsiStatus.GOOD
+    await world.must("pair wait shop")
+    await world.must("volume verify data")
+    assert b"foreign" not in (berlin.disk.root / "data.img").read_bytes()
+
+
 async def foreign_write_behind_a_running_verify_starts_another(world: World) -> None:
     await world.must("pair swap db")
     await fill(world, "db", GOOD_DATA, flushes=True)
@@ -123,6 +150,7 @@ async def foreign_write_behind_a_running_verify_starts_another(world: World) -> 
         repair_at_the_limit_of_snapshots_needs_a_confirmation,
         repair_whose_snapshot_fails_needs_a_confirmation,
         repeated_repair_reuses_its_snapshot,
+        advice_repairs_a_cluster_whose_owner_is_at_the_changed_site,
         foreign_write_behind_a_running_verify_starts_another,
         hosts_read_the_secondary_after_a_foreign_write_to_the_primary,
     ],
