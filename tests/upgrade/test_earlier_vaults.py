@@ -198,16 +198,16 @@ def test_check_changes_nothing_and_a_start_converts_the_vault(unnumbered: Path, 
         assert asyncio.run(restore_all(vault)) == SHOP
 
 
-def refusing_to_write(state: Path) -> Callable[[Path], sqlite3.Connection]:
-    """Return a substitute for ``sqlite3.connect`` that opens only copies of the database of ``state``."""
+def refusing_to_write(state: Path) -> Callable[..., sqlite3.Connection]:
+    """Return a substitute for ``sqlite3.connect`` that opens the database of ``state`` only by a read-only URI."""
     connect = sqlite3.connect
 
-    def connect_to_copy(path: Path) -> sqlite3.Connection:
-        if path.parent == state:
+    def connect_to_read(path: Path | str, *, uri: bool = False) -> sqlite3.Connection:
+        if not uri and Path(path).parent == state:
             raise sqlite3.OperationalError("database or disk is full")
-        return connect(path)
+        return connect(path, uri=uri)
 
-    return connect_to_copy
+    return connect_to_read
 
 
 def test_conversion_leaves_only_the_promoted_volume_to_the_array(unnumbered: Path) -> None:
