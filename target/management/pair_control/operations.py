@@ -366,11 +366,16 @@ async def _send_takeover_step(
     """Send one pair-control command of a takeover. Return 0, or the exit status if the array rejects the command.
 
     The command carries the epoch that is expected from the pair's status, so it fails if the pair has been changed
-    concurrently.
+    concurrently. An epoch that the arrays commit by themselves, such as for a setting, is no such change.
     """
     claim = b"" if owner is None else encode_claim(owner)
     conditional = replace(command, expected_epoch=unit.status.epoch, parameter_list_length=len(claim))
-    if refused := await pairs.send(unit.lun, conditional, claim):
+    refused = await pairs.send(unit.lun, conditional, claim)
+    if refused and refused.refusal is Refusal.EPOCH_CHANGED and unit.status.state is PairState.PAIR:
+        status = await pairs.read_status(unit.lun)
+        if status.epoch == unit.status.epoch + 1 and status.summary == unit.status.summary:
+            refused = await pairs.send(unit.lun, replace(conditional, expected_epoch=status.epoch), claim)
+    if refused:
         exit_code = takeover_exit_code(refused.refusal)
         text = _describe_refusal(refused, unit.status, name)
         text += refusal_hint("takeover", refused.refusal, unit.status, name)

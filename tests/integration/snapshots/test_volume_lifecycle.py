@@ -387,9 +387,9 @@ async def test_write_that_hangs_in_a_side_file_counts_as_a_stall_of_the_volume(
 ) -> None:
     """Health, a reload and the shutdown must notice it, although no write reaches the volume's own file."""
 
-    def hang(file: BlockingIo, *arguments: Any) -> None:
+    def hang(file: BlockingIo, *arguments: Any, **options: Any) -> None:
         resumed.wait()
-        write_all(file, *arguments)
+        write_all(file, *arguments, **options)
 
     resumed = threading.Event()
     write_all = BlockingIo.pwrite

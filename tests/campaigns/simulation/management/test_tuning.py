@@ -7,6 +7,9 @@ from unittest.mock import patch
 
 import pytest
 
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairRole, PairVerb
+from target.management.pair_control import operations
 from target.runtime.host_load import HostLoad
 from target.runtime.pacer import PacedJob
 from tests.campaigns.simulation.management.steps import BAD_DATA, GOOD_DATA, NEW_DATA, SETTLE_SECONDS, Scenario, fill
@@ -37,6 +40,22 @@ async def copy_rate_changes_during_a_resync(world: World) -> None:
     await world.must("volume set new --copy-rate default")
     await world.must("pair wait new -t 3")
     assert await read_tuning(world, "new", "paris") == {}
+
+
+async def swap_succeeds_although_a_setting_commits_after_its_plan(world: World) -> None:
+    """After an upgrade, the arrays commit the cache setting just after ``pair wait`` has returned."""
+    send = operations._send_takeover_step
+    control = world.sites["berlin"].array.volumes["log"].control
+
+    async def configure_and_send(*arguments, **options):
+        configure = PairRequest(PairVerb.CONFIGURE, control.serial)
+        await world.sites["berlin"].process.start(control.request(configure))
+        return await send(*arguments, **options)
+
+    epoch = control.epoch
+    with patch.object(operations, "_send_takeover_step", configure_and_send):
+        await world.must("pair swap log", "paris")
+    assert (control.epoch, control.replica.role) == (epoch + 2, PairRole.S_VOL)
 
 
 async def only_the_volume_with_a_short_interval_is_verified(world: World) -> None:
@@ -160,6 +179,7 @@ async def wrong_tuning_is_refused(world: World) -> None:
     "scenario",
     [
         copy_rate_changes_during_a_resync,
+        swap_succeeds_although_a_setting_commits_after_its_plan,
         only_the_volume_with_a_short_interval_is_verified,
         tuning_outlasts_modes_restarts_and_backups,
         only_the_name_of_a_group_tunes_all_its_volumes,
