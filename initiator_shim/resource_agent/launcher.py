@@ -24,3 +24,7 @@ def render_launcher(kind: str) -> str:
         sys.executable,
         AGENT_MODULES[kind],
     )
+
+
+if __name__ == "__main__":  # for scripts/install
+    sys.stdout.write(render_launcher(sys.argv[1]))

@@ -49,7 +49,7 @@ END
     printf '%s\n' "$scratch"/pip-*.whl
 )
 
-# pairvol_create_venv DIRECTORY [OPTION OF VENV...]: creates the environment, or moves it to the current interpreter.
+# pairvol_create_venv DIRECTORY: creates the environment, and deletes what the directory has.
 # If there is no Python or no pip, an existing environment stays as it is.
 pairvol_create_venv() (
     python=$(pairvol_base_python) || return 1
@@ -58,8 +58,7 @@ pairvol_create_venv() (
     trap 'rm -rf "$scratch"' EXIT
     trap 'exit 130' INT TERM HUP
     wheel=$(pairvol_find_pip "$python" "$scratch") || return 1
-    rm -f "$1"/bin/python* # venv would keep the links to an earlier Python, even to one that is gone
-    "$python" -I -m venv --without-pip "$@" || return 1
+    "$python" -I -m venv --without-pip --clear "$1" || return 1
     PIP_CONFIG_FILE=/dev/null "$1/bin/python" -I "$wheel/pip" --isolated install --quiet --disable-pip-version-check \
         --no-cache-dir --no-index --no-compile "$wheel"
 ) </dev/null >&2

@@ -42,7 +42,7 @@ pairvol_provide_tool() {
     local environment="$PAIRVOL_CACHE/$1"
     if cmp -s "$PAIRVOL_CONSTRAINTS" "$environment/constraints.txt" && [ -x "$environment/bin/python" ]; then return 0; fi
     pairvol_say "installing $1 into $environment"
-    pairvol_create_venv "$environment" --clear && pairvol_install_locked "$environment" "$1" &&
+    pairvol_create_venv "$environment" && pairvol_install_locked "$environment" "$1" &&
         cp "$PAIRVOL_CONSTRAINTS" "$environment/constraints.txt"
 }
 
@@ -75,7 +75,7 @@ pairvol_replace_venv() {
         pairvol_say "$PAIRVOL_VENV exists and is not a virtual environment; remove it, or set PAIRVOL_VENV"
         return 1
     fi
-    pairvol_create_venv "$PAIRVOL_VENV" --clear
+    pairvol_create_venv "$PAIRVOL_VENV"
 }
 
 # pairvol_venv EXTRAS: provides an environment with the project (editable) and these extras, or fails.

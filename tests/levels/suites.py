@@ -74,6 +74,7 @@ PREFIXES = {
         "tests/system/linux/test_initiator.py::test_array_restart_under_io",
         "tests/system/linux/test_initiator.py::test_power_cut_of_the_array",
         "tests/system/clusters/test_lvm_stores.py::test_host_commits_through_trim_growth_and_a_hung_neighbour[thin",
+        "tests/system/systemd/test_installer.py",
         "tests/system/systemd/test_units.py::test_data_survives_a_restart",
         "tests/system/systemd/test_units.py::test_init_starts_the_service",
         "tests/system/systemd/test_units.py::test_killed_array_is_restarted",

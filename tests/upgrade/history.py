@@ -27,8 +27,8 @@ COMMITS = {
 _PACKAGES = ("initiator_shim", "storage_model", "target")
 
 
-def export_release(release: str, directory: Path) -> Path:
-    """Write the packages of ``release`` to the empty ``directory``, and return it. Fails the test without history."""
+def export_release(release: str, directory: Path, paths: tuple[str, ...] = _PACKAGES) -> Path:
+    """Write the ``paths`` of ``release`` to the empty ``directory``, and return it. Fails the test without history."""
     commit = COMMITS[release]
     problem = f"this test needs the code of pairvol {release}, from commit {commit} of the git history"
     if shutil.which("git") is None:
@@ -36,7 +36,7 @@ def export_release(release: str, directory: Path) -> Path:
 
     # With --git-dir, git neither uses an enclosing repository nor refuses a checkout of another user.
     archive = directory / "code.tar"
-    command = "git", f"--git-dir={ROOT / '.git'}", "archive", f"--output={archive}", commit, *_PACKAGES
+    command = "git", f"--git-dir={ROOT / '.git'}", "archive", f"--output={archive}", commit, *paths
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
     if done.returncode != 0:
         pytest.fail(f"{problem}; use a full clone, or run git fetch --unshallow\n{done.stderr}", pytrace=False)
