@@ -3,6 +3,8 @@
 Pacemaker reads the metadata before each start, and monitors each resource right after it. A start of Python for those
 would delay a failover, so the script does both. It leaves a monitor action to Python unless the resource's *proof*
 resolves (see ``Tenure.save_proof``).
+
+Only a start imports eagerly, because it leaves the defender behind, which must not depend on a disk later.
 """
 
 import sys
@@ -19,7 +21,8 @@ def render_launcher(kind: str) -> str:
         "#!/bin/sh\n"
         '[ "$1" = meta-data ] && exec cat {}\n'
         '[ "$1" = monitor ] && [ -e "${{HA_RSCTMP:-/run}}/pairvol-$OCF_RESOURCE_INSTANCE.proof" ] && exit 0\n'
-        'exec {} -I -m {} "$@"\n',
+        'if [ "$1" = start ]; then imports=normal; else imports=all; fi\n'
+        'exec {} -I -X lazy_imports=$imports -m {} "$@"\n',
         find_metadata(kind),
         sys.executable,
         AGENT_MODULES[kind],

@@ -12,7 +12,7 @@ from storage_model.process.locations import SYSTEM_STATE_DIR
 from target.api.protocol import JsonObject
 from target.cli.help_format import HelpFormatter
 from target.cli.manual import find_manual
-from target.cli.table import CCI_NAMES, NOUNS, TASKS, WORDS, load_commands, summarize_word
+from target.cli.table import CCI_NAMES, CLIENT_WORDS, NOUNS, TASKS, WORDS, load_commands, summarize_word
 from target.command_line.command import Command, UsageError
 from target.command_line.parser import OneLineParser
 from target.management.pair_control.exit_codes import USER_ERROR
@@ -84,6 +84,12 @@ def is_for_shell(arguments: Sequence[str]) -> bool:
     words, rest = _split_words(arguments)
     has_option = any(_SCRIPT_OPTION.fullmatch(each) for each in rest)
     return has_option and words != ["run"] and not set(rest).intersection(_INFORMATION_FLAGS)
+
+
+def is_client(arguments: Sequence[str]) -> bool:
+    """Return True if the command line, which may be invalid, starts with one of ``CLIENT_WORDS``."""
+    words, _ = _split_words(arguments)
+    return bool(words) and words[0] in CLIENT_WORDS
 
 
 def _parse_command(command: Command, arguments: list[str]) -> argparse.Namespace:

@@ -11,7 +11,7 @@ from functools import partial
 from storage_model.errors import ErrorCode, PairvolError, UserError, fix_for_file
 from storage_model.volume import VolumeError
 from target.api.protocol import Failure
-from target.cli.arguments import is_for_shell, parse_arguments
+from target.cli.arguments import is_client, is_for_shell, parse_arguments
 from target.command_line.command import Command, UsageError, print_error
 from target.management.pair_control.exit_codes import INTERRUPTED, UNREACHABLE, USER_ERROR
 
@@ -19,6 +19,8 @@ from target.management.pair_control.exit_codes import INTERRUPTED, UNREACHABLE, 
 def main(arguments: list[str] | None = None) -> int:
     """Run ``pairvol`` with these arguments (None: ``sys.argv``), and return its exit status."""
     program, *words = sys.argv if arguments is None else ["pairvol", *arguments]
+    if sys.version_info >= (3, 15) and arguments is None and is_client(words):
+        sys.set_lazy_imports("all")
     run = partial(_run, program, words, is_entry_point=arguments is None)
     return _run_for_shell(run) if is_for_shell(words) else run(is_json="--json" in words)
 

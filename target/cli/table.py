@@ -15,6 +15,12 @@ TASKS = {
 """The first words of all commands, by their heading in ``--help``."""
 WORDS = tuple(word for words in TASKS.values() for word in words)
 
+CLIENT_WORDS = ("volume", "group", "host", "snapshot", "pair", "cci", "status", "health", "events", "job", "token")
+"""The first words of commands that only ask an array, and may therefore import lazily.
+
+A process that serves hosts must not, because an import reads a disk, and that disk may have stalled.
+"""
+
 _MODULES = {
     "init": "target.cli.commands.setup",
     "join": "target.cli.commands.setup",

@@ -60,6 +60,14 @@ def test_overview_imports_no_command(option: str) -> None:
     assert "target.cli.table" in modules and modules.isdisjoint({"target.cli.commands", "asyncio", "construct"})
 
 
+@pytest.mark.parametrize("line", ["status", "-a DIR pair split", "serve", "shim", "witness serve", "run"])
+def test_only_clients_import_lazily(line):
+    report = "atexit.register(lambda: print('mode=' + getattr(sys, 'get_lazy_imports', str)()))"
+    program = f"import atexit, sys, target.__main__ as cli; {report}; cli.main()"
+    is_lazy = "mode=all" in list_modules(program, *line.split(), "--help")
+    assert is_lazy == (line in ("status", "-a DIR pair split") and sys.version_info >= (3, 15))
+
+
 def test_status_does_not_look_up_the_version() -> None:
     """In a checkout, that runs git."""
     program = "import sys; from target.cli.arguments import parse_arguments; parse_arguments(['status'])"
