@@ -17,7 +17,7 @@ _OPTION_HELP = {
 }
 
 
-def add_chap_arguments(parser: "argparse._ActionsContainer", *, is_brief: bool = False) -> None:
+def add_chap_arguments(parser: argparse._ActionsContainer, *, is_brief: bool = False) -> None:
     """Add the CHAP options. If ``is_brief``, the help lists only the two that most logins need."""
     for flag, (metavar, text) in _OPTION_HELP.items():
         is_hidden = is_brief and flag not in ("--chap-user", "--chap-secret-file")

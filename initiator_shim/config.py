@@ -51,7 +51,7 @@ class ShimConfig:
     users of its own machine."""
 
     @classmethod
-    def from_token(cls, token: ShimToken, listen: Address = DEFAULT_LISTEN) -> "ShimConfig":
+    def from_token(cls, token: ShimToken, listen: Address = DEFAULT_LISTEN) -> ShimConfig:
         """Return the default settings for a token from ``pairvol host add``."""
         accounts = [(user, Secret(secret.encode())) for user, secret in token.accounts]
         mutual = accounts[1] if len(accounts) > 1 else (None, None)

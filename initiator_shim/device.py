@@ -14,7 +14,7 @@ import secrets
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Self, TypeAlias
+from typing import Any, Self
 
 from pyscsi.pyscsi import scsi_enum_command
 from pyscsi.pyscsi.scsi_command import SCSICommand
@@ -60,11 +60,11 @@ from storage_model.standards.scsi_sense import (
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
 from storage_model.volume import Buffer
 
-Rewrite: TypeAlias = Callable[[Pdu], Pdu | list[Pdu] | bytes]
-AnyCommand: TypeAlias = str | Buffer | SCSICommand
-Field: TypeAlias = int | ITNexus | Sequence[ITNexus]
+type Rewrite = Callable[[Pdu], Pdu | list[Pdu] | bytes]
+type AnyCommand = str | Buffer | SCSICommand
+type Field = int | ITNexus | Sequence[ITNexus]
 
-_Execute: TypeAlias = Callable[[JournaledSession], Coroutine[Any, Any, ScsiOutcome]]
+type _Execute = Callable[[JournaledSession], Coroutine[Any, Any, ScsiOutcome]]
 
 _TEST_UNIT_READY = bytes(6)
 _READ_CAPACITY = build_command("READ CAPACITY(10)")
@@ -161,7 +161,7 @@ class Device(DiskCommands):
         isid: bytes | None = None,
         timeout: float = 30.0,
         digests: bool = False,
-        clear_unit_attention: "bool | Callable[[Device], None]" = True,
+        clear_unit_attention: bool | Callable[[Device], None] = True,
         retry_unit_attention: bool = False,
         rewrite: Rewrite = lambda pdu: pdu,
         block_size: int | BlockSize | None = None,
@@ -255,7 +255,7 @@ class Device(DiskCommands):
         """Return the block size. A disk that refuses READ CAPACITY must still get the test's command, and answer it."""
         try:
             return self.block_size
-        except (CheckCondition, ScsiStatusError, SessionError):
+        except CheckCondition, ScsiStatusError, SessionError:
             return _USUAL_BLOCK_BYTES
 
     async def _read_block_size_aside(self) -> int:
@@ -520,7 +520,7 @@ def _encode_rewritten(rewrite: Rewrite, pdu: Pdu, header_digest: bool, data_dige
 def _parse_cdb(cdb: str | Buffer) -> bytes:
     try:
         parsed = bytes.fromhex(cdb) if isinstance(cdb, str) else bytes(memoryview(cdb))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise UserError(
             f"CDB {cdb!r} is invalid",
             fix="give a name such as 'READ(10)', bytes, or hexadecimal such as '12 00 00 00 24 00'",

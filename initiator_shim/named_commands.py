@@ -7,7 +7,7 @@ constructors are not used, because they are not thread-safe, and let a value ove
 
 from collections.abc import Callable
 from functools import cache
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from pyscsi.pyscsi.scsi_cdb_getlbastatus import GetLBAStatus
 from pyscsi.pyscsi.scsi_cdb_inquiry import Inquiry
@@ -38,7 +38,7 @@ from storage_model.requests import COMMANDS, READS, WITH_DATA_IN, WRITES, Reques
 from storage_model.standards.scsi_cdb import OperationCode, PrOutAction, cdb_length
 from storage_model.standards.scsi_pages import unmap_parameter_list
 
-BlockSize: TypeAlias = Callable[[], int]
+type BlockSize = Callable[[], int]
 """A function that returns the size of a logical block in bytes. Only commands that transfer blocks call it."""
 
 _DEFAULT_ALLOCATION_BYTES = 0xFFFF

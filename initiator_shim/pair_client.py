@@ -3,8 +3,6 @@
 PAIR CONTROL IN and OUT are addressed to the pair's logical unit (see ``storage_model.protocol.pair_cdb``).
 """
 
-from typing import TypeVar
-
 from initiator_shim.initiator.command_executor import CommandExecutor, execute_with_ua_retry, parse_sense
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
@@ -45,8 +43,6 @@ _EXPLANATIONS: dict[int, str] = {
     AscAscq.SPACE_ALLOCATION_FAILED_WRITE_PROTECT: "a disk of the array is full; free some space, then retry",
 }
 """The cause and the fix for the standard sense codes of pair control, by ASC/ASCQ."""
-
-_Report = TypeVar("_Report", bound=Message)
 
 
 class PairCommandFailed(SessionError):
@@ -101,7 +97,9 @@ async def report_pair_status(executor: CommandExecutor, lun: int, timeout: float
         raise SessionError(str(error)) from None
 
 
-async def report_array(executor: CommandExecutor, lun: int, timeout: float, kind: type[_Report]) -> _Report:
+async def report_array[ReportT: Message](
+    executor: CommandExecutor, lun: int, timeout: float, kind: type[ReportT]
+) -> ReportT:
     """Send REPORT ARRAY and return the fields that ``kind`` declares.
 
     ``timeout`` is in seconds. Raises PairCommandFailed or another SessionError.

@@ -42,10 +42,10 @@ _STOP_TIMEOUT_SECONDS = 6.0
 _CONNECT_TIMEOUT_SECONDS = 5.0
 _log = logging.getLogger(__name__)
 
-DecisionListener = Callable[[Decision, ITNexus, int], None]
-ControlFactory = Callable[[str], ControlSession]
-_ClaimKey = tuple[str, ITNexus, int]
-_HostKey = tuple[str, str, int]
+type DecisionListener = Callable[[Decision, ITNexus, int], None]
+type ControlFactory = Callable[[str], ControlSession]
+type _ClaimKey = tuple[str, ITNexus, int]
+type _HostKey = tuple[str, str, int]
 
 
 class LoopDeadline:

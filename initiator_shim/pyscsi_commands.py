@@ -8,7 +8,7 @@ pyscsi's metaclass creates every class twice, which breaks ``super()`` without a
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any, TypeAlias
+from typing import Any
 
 from construct import ConstructError
 from pyscsi.pyscsi.scsi_command import SCSICommand
@@ -38,7 +38,7 @@ from storage_model.standards.scsi_persistent_reservation import (
 )
 from storage_model.volume import Buffer
 
-Layout: TypeAlias = Mapping[str, Sequence[int]]
+type Layout = Mapping[str, Sequence[int]]
 """The fields of a CDB in pyscsi's notation: the bit mask and the offset of the first byte, by name."""
 
 RESERVE_6 = OpCode("RESERVE_6", 0x16, {})

@@ -11,7 +11,7 @@ A device replaces the decoder of each command object that it executes. pyscsi it
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from pyscsi.pyscsi.scsi_cdb_getlbastatus import GetLBAStatus
 from pyscsi.pyscsi.scsi_cdb_inquiry import Inquiry
@@ -27,7 +27,7 @@ from initiator_shim.pyscsi_commands import encode_fields
 from storage_model.standards.iscsi_codes import lun_from_bytes
 from storage_model.standards.scsi_pages import VpdPage
 
-Fields: TypeAlias = dict[str, Any]
+type Fields = dict[str, Any]
 
 _DEFAULT_ALLOCATION_BYTES = 96
 _STANDARD_INQUIRY_BYTES = 57

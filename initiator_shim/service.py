@@ -256,7 +256,7 @@ def _explain_failure(config: ShimConfig, error: SessionError) -> UserError:
     return UserError(f"the array of this token: {error}", fix=f"check that it is running; {renewal}")
 
 
-def _create_event_bus(config: ShimConfig) -> "ShimEventBus | None":
+def _create_event_bus(config: ShimConfig) -> ShimEventBus | None:
     if not config.broker:
         return None
     from initiator_shim.event_bus import ShimEventBus  # imported lazily, because aiomqtt is slow to import
@@ -264,7 +264,7 @@ def _create_event_bus(config: ShimConfig) -> "ShimEventBus | None":
     return ShimEventBus(config.broker, config.name)
 
 
-def _make_decision_publisher(bus: "ShimEventBus | None") -> DecisionListener | None:
+def _make_decision_publisher(bus: ShimEventBus | None) -> DecisionListener | None:
     if bus is None:
         return None
 

@@ -44,7 +44,7 @@ class DiskIdentity:
         return MIGRATED_PREFIX + urlsafe_b64encode(self.model + serial + designators).decode()
 
     @classmethod
-    def decode(cls, text: str) -> "DiskIdentity | None":
+    def decode(cls, text: str) -> DiskIdentity | None:
         """Return the identity in a stored WWID, or None if it has none."""
         with suppress(ValueError):
             if text.startswith(_NAA_PREFIX):

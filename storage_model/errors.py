@@ -63,15 +63,15 @@ class UserError(PairvolError):
         super().__init__(f"{self.problem}; {self.fix}" if fix else self.problem)
 
     @staticmethod
-    def of(error: Exception) -> "UserError":
+    def of(error: Exception) -> UserError:
         """Return ``error`` if it is a UserError, and otherwise one whose problem is its message."""
         return error if isinstance(error, UserError) else UserError(str(error), fix="")
 
-    def within(self, context: str) -> "UserError":
+    def within(self, context: str) -> UserError:
         """Return this error with ``context``, such as a file or a site, before its problem."""
         return UserError(f"{context}: {self.problem}", fix=self.fix, code=self.code)
 
-    def followed_by(self, *remarks: str) -> "UserError":
+    def followed_by(self, *remarks: str) -> UserError:
         """Return this error with ``remarks``, such as further steps, after its fix."""
         return UserError(self.problem, fix="; ".join(filter(None, (self.fix, *remarks))), code=self.code)
 

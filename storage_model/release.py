@@ -13,7 +13,7 @@ class Release(Stored, frozen=True):
     def newest_protocol(self) -> int:
         return max(self.link_protocols, default=0)
 
-    def can_connect_to(self, other: "Release") -> bool:
+    def can_connect_to(self, other: Release) -> bool:
         return not set(self.link_protocols).isdisjoint(other.link_protocols)
 
     def __str__(self) -> str:

@@ -32,7 +32,7 @@ class SiteNames:
         """Return the name of the site of the array ``serial``, or else ``array SERIAL``."""
         return name_site({self.serial: self.site, self.peer_serial: self.peer_site}.get(serial, ""), serial)
 
-    def update(self, names: "SiteNames") -> None:
+    def update(self, names: SiteNames) -> None:
         """Take over all of ``names``."""
         self.serial = names.serial
         self.site = names.site

@@ -2,10 +2,9 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
-Buffer: TypeAlias = bytes | bytearray | memoryview
-Writes: TypeAlias = Sequence[tuple[int, Buffer]]
+type Buffer = bytes | bytearray | memoryview
+type Writes = Sequence[tuple[int, Buffer]]
 """A batch of writes: the byte offset and the data of each."""
 
 UNMAP_PIECE_BYTES = 16 << 20
@@ -17,7 +16,7 @@ ZERO_CHUNK_BYTES = 1 << 20
 """The most zeros that are written as data in one operation."""
 MAX_STATUS_EXTENTS = 4096
 """The default limit of a query of allocation. The caller continues a truncated result from its end."""
-Pieces: TypeAlias = Sequence[tuple[int, int]]
+type Pieces = Sequence[tuple[int, int]]
 """Pieces of a split unmap, in ascending order: the first byte and the end (exclusive) of each."""
 
 
@@ -32,7 +31,7 @@ class FileRange:
     def __len__(self) -> int:
         return self.length_bytes
 
-    def subrange(self, start: int, end: int) -> "FileRange":
+    def subrange(self, start: int, end: int) -> FileRange:
         """Return the part from ``start`` to ``end`` (exclusive), both relative to the start of this range."""
         return FileRange(self.descriptor, self.offset_bytes + start, end - start)
 

@@ -17,7 +17,7 @@ from storage_model.standards.iscsi_chap import (
 )
 from storage_model.standards.iscsi_codes import RejectReason
 
-RandomBytes = Callable[[int], bytes]
+type RandomBytes = Callable[[int], bytes]
 _OFFERED_ALGORITHMS = "8,6,5,7"
 """SHA3-256, SHA-1, MD5 and SHA-256. tgt 1.0.85 accepts 7 but computes SHA-1 for it, so 7 must come after MD5."""
 _CHALLENGE_KEYS = {"CHAP_A", "CHAP_I", "CHAP_C"}

@@ -6,7 +6,6 @@ negotiation then offers all remaining keys in one request.
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from initiator_shim.initiator.chap import ChapCredentials, InitiatorChap, RandomBytes
 from initiator_shim.initiator.session_errors import LoginRedirected, LoginRefused, TargetNotTrusted
@@ -31,7 +30,7 @@ from storage_model.standards.iscsi_text import (
 )
 from storage_model.volume import Buffer
 
-Encoder: TypeAlias = Callable[[Pdu, bool, bool], list[Buffer]]
+type Encoder = Callable[[Pdu, bool, bool], list[Buffer]]
 """The type of ``encode_pdu``. The pytest fixtures substitute one that makes deliberate mistakes."""
 
 _MAX_EXCHANGES = 32  # guards against a target that never completes the login

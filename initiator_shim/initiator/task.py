@@ -56,7 +56,7 @@ class Ended(FrozenStruct, frozen=True):
     error: SessionError
 
 
-Event = LoggedIn | Completed | Failed | Ended
+type Event = LoggedIn | Completed | Failed | Ended
 
 
 @dataclass(slots=True)

@@ -64,7 +64,7 @@ class IscsiSession:
         digests: bool = False,
         chap: ChapCredentials | None = None,
         encode: Encoder = encode_pdu,
-    ) -> "IscsiSession":
+    ) -> IscsiSession:
         """Connect and log in, both within ``timeout`` seconds.
 
         Without ``target_name``, discovery must return exactly one target (else UserError). ``digests`` requires CRC32C
@@ -83,7 +83,7 @@ class IscsiSession:
     @classmethod
     async def open(
         cls, host: str, port: int, parameters: LoginParameters, timeout: float, keepalive: float | None = None
-    ) -> "IscsiSession":
+    ) -> IscsiSession:
         """Connect and log in, following login redirects (RFC 7143 §11.13.5, class 1)."""
         deadline = asyncio.get_running_loop().time() + timeout
         for _ in range(_MAX_REDIRECTS):

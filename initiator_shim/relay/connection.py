@@ -51,27 +51,27 @@ class ConnectionOwner(Protocol):
     @property
     def splice_pipe(self) -> SplicePipe: ...
 
-    def admit(self, connection: "RelayedConnection") -> None:
+    def admit(self, connection: RelayedConnection) -> None:
         """Register a new host connection. Another connection may be evicted to stay within the limit."""
         ...
 
-    def handle(self, connection: "RelayedConnection", event: Event) -> None: ...
+    def handle(self, connection: RelayedConnection, event: Event) -> None: ...
 
-    def admit_session(self, connection: "RelayedConnection") -> str:
+    def admit_session(self, connection: RelayedConnection) -> str:
         """Register the session of a login that the array accepted. Returns "", or the reason for rejecting it."""
         ...
 
-    def may_log(self, connection: "RelayedConnection") -> bool:
+    def may_log(self, connection: RelayedConnection) -> bool:
         """Return True if the log rate limit allows a line about the connection."""
         ...
 
-    def connection_closed(self, connection: "RelayedConnection") -> None: ...
+    def connection_closed(self, connection: RelayedConnection) -> None: ...
 
 
 class _Side(asyncio.BufferedProtocol):
     """The socket to the host or to the array. ``is_full`` is True while its write buffer holds unsent data."""
 
-    def __init__(self, owner: "RelayedConnection", name: str, buffer: memoryview) -> None:
+    def __init__(self, owner: RelayedConnection, name: str, buffer: memoryview) -> None:
         self.owner = owner
         self.name = name
         self.transport: asyncio.Transport | None = None

@@ -103,7 +103,7 @@ class ResetSent:
     lun: int | None
 
 
-Event = LoginStarted | Redirected | ArbitrationNeeded | ReserveRefused | ResetSent
+type Event = LoginStarted | Redirected | ArbitrationNeeded | ReserveRefused | ResetSent
 
 
 @dataclass(slots=True)

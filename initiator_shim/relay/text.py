@@ -24,7 +24,7 @@ KEY_LIMITS = {
     "MaxRecvDataSegmentLength": MAX_RECV_DATA_SEGMENT_LENGTH,
 }
 
-KeyValue = tuple[bytes, bytes]
+type KeyValue = tuple[bytes, bytes]
 
 
 def clamp_value(key: str, value: str) -> str:

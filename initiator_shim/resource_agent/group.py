@@ -14,7 +14,7 @@ _REPORT_PAIR_NAMES = struct.pack(">BB8xI2x", 0xC0, 0x02, _NAMES_BYTES)
 _QUORUM_FLAG = 0x01
 _UDEV_PROBE_SECONDS = 10.0
 
-Members = dict[str, MultipathMap | None]
+type Members = dict[str, MultipathMap | None]
 """The map of each data volume, by name. It is None if this node has not attached the volume."""
 
 
@@ -76,7 +76,7 @@ def _list_groups(path: DiskPath) -> dict[str, dict[str, int]]:
     try:
         for lun, name, group in json.loads(report.partition(b"\0")[0]):
             groups.setdefault(str(group), {})[str(name)] = int(lun)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise DiskError("the array's list of volumes is too long; give this node fewer volumes") from None
     return groups
 

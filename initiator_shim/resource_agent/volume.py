@@ -56,7 +56,7 @@ class Volume:
         try:
             disks = [disk for disk in self.map.list_disks() if disk.is_in_map and disk.is_online]
             chosen = [disk for disk in disks if self._is_through_shim(disk) == through_shim]
-        except (DiskError, OSError):  # a disk has just disappeared
+        except DiskError, OSError:  # a disk has just disappeared
             return False
         return ownership.can_write(self.name, chosen)
 

@@ -14,7 +14,6 @@ from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from scripts.benchmark import background, commits, scale, workloads
 from scripts.benchmark.background import Background
@@ -28,8 +27,6 @@ from scripts.benchmark.servers import Result, Servers
 from storage_model.errors import PairvolError, UserError
 from target.testing.harness.processes import ROOT, ProcessFailed
 from tests.support.witness_process import installed_etcd
-
-_T = TypeVar("_T")
 
 _CHECK_ATTEMPTS = 4
 """How often --check measures a row before it fails. A regression fails every attempt; a busy machine rarely does."""
@@ -144,7 +141,7 @@ async def _describe_commit() -> str:
     try:
         commit = await output_of("git", "-C", ROOT, "rev-parse", "--short=8", "HEAD")
         changes = await output_of("git", "-C", ROOT, "status", "--porcelain", "--", *_CODE_PATHS)
-    except (ProcessFailed, FileNotFoundError):
+    except ProcessFailed, FileNotFoundError:
         return "unknown"
     return commit.strip() + (" with uncommitted changes" if changes else "")
 
@@ -202,24 +199,24 @@ async def _measure_rows(
     return results
 
 
-def _repeat(
-    experiment: Callable[[Setup], Awaitable[_T]], rounds: int, combine: Callable[[Sequence[_T]], _T]
-) -> Callable[[Setup], Awaitable[_T]]:
+def _repeat[T](
+    experiment: Callable[[Setup], Awaitable[T]], rounds: int, combine: Callable[[Sequence[T]], T]
+) -> Callable[[Setup], Awaitable[T]]:
     """Return an experiment that combines several rounds, because a single run can fall into a slow minute."""
 
-    async def run_rounds(setup: Setup) -> _T:
+    async def run_rounds(setup: Setup) -> T:
         return combine([await experiment(setup) for _ in range(rounds)])
 
     return run_rounds
 
 
-async def _run_experiment(
+async def _run_experiment[T](
     name: str,
-    experiment: Callable[[Setup], Awaitable[_T]],
+    experiment: Callable[[Setup], Awaitable[T]],
     setup: Setup,
     other_build: Build | None,
-    list_results: Callable[[_T], Mapping[str, object]],
-) -> _T:
+    list_results: Callable[[T], Mapping[str, object]],
+) -> T:
     """Run one experiment, and print and return this build's results. The other build may fail."""
     own = await experiment(setup)
     other = None
@@ -332,7 +329,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         fix = "; free some space, or choose another --directory" if error.errno == errno.ENOSPC else ""
         print(f"scripts/bench: {error}{fix}", file=sys.stderr)
         return 1
-    except (asyncio.CancelledError, KeyboardInterrupt):
+    except asyncio.CancelledError, KeyboardInterrupt:
         return 130
 
 

@@ -54,11 +54,11 @@ class Background:
     figures: Figures = field(default_factory=dict)
     timeline: Timeline | None = None
 
-    def __or__(self, other: Self) -> "Background":
+    def __or__(self, other: Self) -> Background:
         return Background(self.impacts | other.impacts, self.figures | other.figures, other.timeline or self.timeline)
 
     @staticmethod
-    def select_medians(rounds: Sequence["Background"]) -> "Background":
+    def select_medians(rounds: Sequence[Background]) -> Background:
         """Return the median of each result of one experiment. The timeline belongs to the median of its resync."""
         impacts = {}
         timeline = None

@@ -3,12 +3,10 @@
 import sys
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 from storage_model.errors import UserError
 from target.testing.harness.arrays import Program
-
-_ProgramT = TypeVar("_ProgramT", bound=Program)
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +29,7 @@ class Build:
             return sys.executable, "-m", "target", *arguments
         return str(self.bin_directory / "pairvol"), *arguments
 
-    def select(self, program: _ProgramT) -> _ProgramT:
+    def select[ProgramT: Program](self, program: ProgramT) -> ProgramT:
         """Make an array or a shim run the code of this build, and return it."""
         program.installed_command = self.get_command(program.subcommand) if self.bin_directory else ()
         return program

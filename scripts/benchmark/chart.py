@@ -12,7 +12,7 @@ class Contender(StrEnum):
     TGT = "tgt, unreplicated"
 
 
-Groups = Mapping[str, Mapping[Contender, float]]
+type Groups = Mapping[str, Mapping[Contender, float]]
 """The IOPS of each contender, by the title of the load."""
 
 

@@ -17,7 +17,7 @@ class Figure(NamedTuple):
         return f"{number} {unit}".strip() + (f" ({self.remark})" if self.remark else "")
 
 
-Figures = dict[str, Figure]
+type Figures = dict[str, Figure]
 """Figures by description."""
 
 

@@ -18,7 +18,7 @@ from pairvol.testing import LinuxCluster, LinuxHost, LinuxNetwork, start_array
 from storage_model.options.sizes import format_bytes
 from target.testing.harness.processes import ROOT
 
-_Setup = Callable[[], AbstractContextManager[Sequence[LinuxHost]]]
+type _Setup = Callable[[], AbstractContextManager[Sequence[LinuxHost]]]
 
 
 @contextmanager

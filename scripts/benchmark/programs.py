@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from scripts.benchmark.command_traces import Command, format_trace
 from scripts.benchmark.rows import MIB, ROUND_TRIP_SECONDS, Load
@@ -21,8 +21,6 @@ INITIATOR = "iqn.2026-11.org.example:benchmark"
 _TGT_TARGET = "iqn.2026-11.org.example:tgt"
 _TIMEOUT_SECONDS = 300.0
 _TICK_SECONDS = 0.01
-
-_T = TypeVar("_T")
 
 
 class Sample(NamedTuple):
@@ -81,7 +79,7 @@ class Programs:
         self._initiator = initiator
 
     @classmethod
-    async def build(cls, directory: Path, *, needs_qemu: bool = False) -> "Programs":
+    async def build(cls, directory: Path, *, needs_qemu: bool = False) -> Programs:
         """Compile the programs. Raises UserError if a Debian package is missing."""
         packages = {
             "gcc libc6-dev": shutil.which("gcc"),
@@ -118,7 +116,7 @@ class Programs:
         output = await output_of(*self._load_command(url, load, seconds, count))
         return Sample(**json.loads(output.splitlines()[-1]))
 
-    async def run_during(self, url: str, load: Load, work: Callable[[], Awaitable[_T]]) -> tuple[Trace, _T]:
+    async def run_during[T](self, url: str, load: Load, work: Callable[[], Awaitable[T]]) -> tuple[Trace, T]:
         """Apply ``load`` until ``work`` returns. Return the trace and the result of the work. Raises ProcessFailed."""
         command = self._load_command(url, load, _TIMEOUT_SECONDS, tick_seconds=_TICK_SECONDS)
         generator = await ChildProcess.start("load", command, self._directory)

@@ -57,7 +57,7 @@ class Report:
         path.write_text(json.dumps(saved, indent=1) + "\n")
 
     @classmethod
-    def load(cls, path: Path) -> "Report":
+    def load(cls, path: Path) -> Report:
         saved = json.loads(path.read_text())
         rows = {name: Result(**result) for name, result in saved["rows"].items()}
         scale = {name: Figure(**figure) for name, figure in saved.get("scale", {}).items()}

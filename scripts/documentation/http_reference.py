@@ -10,7 +10,7 @@ from typing import Any
 
 from target.api.protocol import JSON_TYPE
 
-Schema = dict[str, Any]
+type Schema = dict[str, Any]
 
 _INTRODUCTION = """\
 # HTTP reference

@@ -41,7 +41,7 @@ class Secret:
     def __hash__(self) -> int:
         return hash(self.value)
 
-    def __reduce__(self) -> "tuple[object, ...]":
+    def __reduce__(self) -> tuple[object, ...]:
         raise TypeError("a Secret cannot be pickled or copied")
 
 

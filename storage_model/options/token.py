@@ -65,7 +65,7 @@ class JoinToken:
         return _encode_word(_PREFIX, _HEADER.pack(*values, len(name)) + name + _encode_host(self.address.host))
 
     @classmethod
-    def decode(cls, text: str) -> "JoinToken":
+    def decode(cls, text: str) -> JoinToken:
         """Parse a token, ignoring case and white space. Raises UserError, which does not repeat the token."""
         word = "".join(text.lower().split())
         if word.startswith(_WITNESS_PREFIX):
@@ -84,7 +84,7 @@ class JoinToken:
             token = cls(issuer, Address(host, port), fingerprint, number, expires_at, is_replacement, secret, target)
             if token.encode() == word:  # verifies the prefix and the checksum
                 return token
-        except (ValueError, IndexError, struct.error):
+        except ValueError, IndexError, struct.error:
             pass
 
         raise UserError(
@@ -125,7 +125,7 @@ class VaultToken(_ServiceToken):
     _prefix = _VAULT_PREFIX
 
     @classmethod
-    def decode(cls, text: str) -> "VaultToken":
+    def decode(cls, text: str) -> VaultToken:
         """Parse a token, ignoring case and white space. Raises UserError, which does not repeat the token."""
         if token := cls._parse(word := "".join(text.lower().split())):
             return token
@@ -149,7 +149,7 @@ class WitnessToken(_ServiceToken):
         return self.secret.hex()
 
     @classmethod
-    def decode(cls, text: str) -> "WitnessToken":
+    def decode(cls, text: str) -> WitnessToken:
         """Parse a token, ignoring case and white space. Raises UserError, which does not repeat the token."""
         if token := cls._parse(word := "".join(text.lower().split())):
             return token
@@ -177,7 +177,7 @@ class ShimToken:
         return _encode_word(_SHIM_PREFIX, zlib.compress(encode_json(fields)))  # the names repeat each other
 
     @classmethod
-    def decode(cls, text: str) -> "ShimToken":
+    def decode(cls, text: str) -> ShimToken:
         """Parse a token, ignoring case and white space. Raises UserError, which does not repeat the token."""
         word = "".join(text.lower().split())
         with suppress(ValueError, zlib.error):

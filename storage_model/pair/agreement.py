@@ -20,10 +20,10 @@ from enum import Enum
 from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import PairState
 
-EpochsByPair = Mapping[str, PairEpoch]
+type EpochsByPair = Mapping[str, PairEpoch]
 """Epochs by pair name."""
 
-RecordsByPair = Mapping[str, PairRecord]
+type RecordsByPair = Mapping[str, PairRecord]
 """The stored records of one array, by pair name."""
 
 MAX_GROUP_PAIRS = 256

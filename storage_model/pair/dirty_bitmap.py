@@ -58,7 +58,7 @@ class DirtyBitmap:
         return range(offset_bytes // REGION_BYTES, (offset_bytes + length_bytes - 1) // REGION_BYTES + 1)
 
     @classmethod
-    def from_ranges(cls, size_bytes: int, ranges: Iterable[tuple[int, int]]) -> "DirtyBitmap":
+    def from_ranges(cls, size_bytes: int, ranges: Iterable[tuple[int, int]]) -> DirtyBitmap:
         """Return the regions that byte ranges, given as (offset, length), touch within the first ``size_bytes``."""
         bitmap = cls(size_bytes)
         for offset_bytes, length_bytes in ranges:
@@ -80,7 +80,7 @@ class DirtyBitmap:
         """The numbers of the pages that have a dirty region."""
         return self._pages.keys()
 
-    def copy(self) -> "DirtyBitmap":
+    def copy(self) -> DirtyBitmap:
         """Return a bitmap with the same bits."""
         other = DirtyBitmap(self.size_bytes)
         other._pages = self._pages.copy()
@@ -131,7 +131,7 @@ class DirtyBitmap:
         """Clear the bits of the adjacent ``regions``."""
         self._clear_bits(_masks(regions))
 
-    def move_range(self, regions: range, to: "DirtyBitmap") -> None:
+    def move_range(self, regions: range, to: DirtyBitmap) -> None:
         """Clear the bits of the adjacent ``regions``, and set in ``to`` those that were set."""
         pages = self._pages
         moved = [
@@ -151,11 +151,11 @@ class DirtyBitmap:
         self._pages = {}
         self._count = 0
 
-    def union(self, other: "DirtyBitmap") -> None:
+    def union(self, other: DirtyBitmap) -> None:
         """Set all bits that are set in ``other``, which must not be larger."""
         self._set_bits(other._pages.items())
 
-    def subtract(self, other: "DirtyBitmap") -> None:
+    def subtract(self, other: DirtyBitmap) -> None:
         """Clear all bits that are set in ``other``."""
         self._clear_bits(other._pages.items())
 
@@ -257,7 +257,7 @@ class DirtyBitmap:
         return b"".join([*parts, stream.flush()])
 
     @classmethod
-    def decompress(cls, compressed: bytes, size_bytes: int) -> "DirtyBitmap":
+    def decompress(cls, compressed: bytes, size_bytes: int) -> DirtyBitmap:
         """Parse the output of :meth:`compress`. Bits beyond ``size_bytes`` are ignored. Raises ValueError."""
         bitmap = cls(size_bytes)
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from itertools import pairwise
 
-Extents = tuple[tuple[int, int], ...]
+type Extents = tuple[tuple[int, int], ...]
 """Byte ranges as (start, end), with the end excluded. They are in ascending order and do not touch."""
 
 MAX_EXTENTS = 64

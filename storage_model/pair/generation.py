@@ -17,13 +17,13 @@ class Generation(Message, frozen=True):
     own: int = required(0)
     peer: int = required(0)
 
-    def detect_rollback(self, other: "Generation") -> tuple[bool, bool]:
+    def detect_rollback(self, other: Generation) -> tuple[bool, bool]:
         """Return two booleans: whether this array, and whether the peer, was restored to an earlier state.
 
         ``other`` holds the generation numbers that the peer has reported.
         """
         return self.own < other.peer, other.own < self.peer
 
-    def advance(self, other: "Generation") -> "Generation":
+    def advance(self, other: Generation) -> Generation:
         """Return this array's next generation, above every number that the peer (``other``) has seen from it."""
         return Generation(max(self.own, other.peer) + 1, self.peer)

@@ -595,7 +595,7 @@ def _hands_split_disk_to_rival(record: PairRecord, request: PairRequest) -> bool
 
 SWAP_VERBS = (PairVerb.SWAP_RESYNC, PairVerb.SWAP_RECOVER)
 
-NextEpoch = Callable[[str, PairRecord, PairRequest], PairEpoch]
+type NextEpoch = Callable[[str, PairRecord, PairRequest], PairEpoch]
 """A function that returns the next epoch of the named pair or raises PairRefused, like :func:`next_epoch`."""
 
 

@@ -190,7 +190,7 @@ _P = PairRole.P_VOL
 _S = PairRole.S_VOL
 _SMPL = (PairRole.SMPL, PairState.SMPL)
 
-RoleState = tuple[PairRole, PairState]
+type RoleState = tuple[PairRole, PairState]
 """The role and pair state of one replica, which select a row of the transition table. Unpaired is (SMPL, SMPL)."""
 
 TRANSITIONS: dict[tuple[RoleState, PairVerb], RoleState | Refusal] = {

@@ -13,12 +13,10 @@ client can invent names that match a pattern in an access rule.
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from storage_model.options.address import address_group
 
-T = TypeVar("T")
-_Client = tuple[str, str]
+type _Client = tuple[str, str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +32,7 @@ class PortalLimits:
     discovery_sessions: tuple[int, int]
 
 
-class ConnectionLimits(Generic[T]):
+class ConnectionLimits[T]:
     """A portal's limits on pending logins, discovery sessions and normal sessions. ``T`` is the connection type.
 
     ``is_anonymous`` returns True for a connection that has not sent an initiator name; such connections are evicted
@@ -77,7 +75,7 @@ class ConnectionLimits(Generic[T]):
         self.pending_logins.discard(host, connection)
 
 
-class EvictingPool(Generic[T]):
+class EvictingPool[T]:
     """A bounded pool of connections that evicts an old connection to make room for a new one.
 
     It holds at most ``limit`` connections, and at most ``limit_per_address`` from one source address. Among the
@@ -130,7 +128,7 @@ class EvictingPool(Generic[T]):
             del self._by_address[group]
 
 
-class SessionLimits(Generic[T]):
+class SessionLimits[T]:
     """Fair sharing of at most ``limit`` normal sessions among clients. ``T`` is the session type.
 
     A client may hold as many sessions as remain free: the first client gets up to half, the second half of the rest. A

@@ -34,7 +34,7 @@ class InputThrottle:
         """Return the protocol to give to asyncio in place of ``protocol``."""
         return _ThrottledProtocol(self, protocol)
 
-    def try_spend(self, connection: "_ThrottledProtocol") -> bool:
+    def try_spend(self, connection: _ThrottledProtocol) -> bool:
         """Charge the connection's pending input to this iteration. Return False if the budget is used up."""
         if self._spent_bytes >= BUDGET_BYTES:
             return False
@@ -47,11 +47,11 @@ class InputThrottle:
         connection.attained_bytes += cost_bytes
         return True
 
-    def enqueue(self, connection: "_ThrottledProtocol") -> None:
+    def enqueue(self, connection: _ThrottledProtocol) -> None:
         """Deliver the connection's pending input in a later iteration."""
         self._waiting[connection] = None
 
-    def discard(self, connection: "_ThrottledProtocol") -> None:
+    def discard(self, connection: _ThrottledProtocol) -> None:
         self._waiting.pop(connection, None)
 
     def _renew_budget(self) -> None:
@@ -73,7 +73,7 @@ def lift_throttle(transport: object) -> None:
 class _SharedTransport:
     """The transport that a wrapped protocol sees. It reads only while neither the protocol nor the throttle objects."""
 
-    def __init__(self, transport: asyncio.Transport, wrapper: "_ThrottledProtocol") -> None:
+    def __init__(self, transport: asyncio.Transport, wrapper: _ThrottledProtocol) -> None:
         self.wrapper: _ThrottledProtocol | None = wrapper
         """None once the throttle is lifted or the connection is lost."""
         self._transport = transport

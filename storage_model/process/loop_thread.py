@@ -4,11 +4,9 @@ import asyncio
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
 from storage_model.errors import UserError
-
-_Result = TypeVar("_Result")
 
 
 class LoopThread:
@@ -24,11 +22,11 @@ class LoopThread:
         """Whether the caller runs in this thread, in which a blocking method would never return."""
         return threading.current_thread() is self._thread
 
-    def run(self, coroutine: Coroutine[Any, Any, _Result]) -> _Result:
+    def run[ResultT](self, coroutine: Coroutine[Any, Any, ResultT]) -> ResultT:
         """Run a coroutine on the loop, and block until it returns or raises."""
         return self.submit(coroutine).result()
 
-    def submit(self, coroutine: Coroutine[Any, Any, _Result]) -> Future[_Result]:
+    def submit[ResultT](self, coroutine: Coroutine[Any, Any, ResultT]) -> Future[ResultT]:
         """Start a coroutine on the loop. Cancelling the returned future cancels the coroutine.
 
         Raises UserError after :meth:`stop`.
@@ -40,10 +38,10 @@ class LoopThread:
             )
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
 
-    def call(self, function: Callable[[], _Result]) -> _Result:
+    def call[ResultT](self, function: Callable[[], ResultT]) -> ResultT:
         """Call a function in the loop's thread, and block until it returns or raises."""
 
-        async def called() -> _Result:
+        async def called() -> ResultT:
             return function()
 
         return self.run(called())

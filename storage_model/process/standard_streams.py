@@ -106,7 +106,7 @@ class NonBlockingStream(io.RawIOBase):
         """Return True, because ``io`` requires this of a stream that supports writing."""
         return True
 
-    def write(self, lines: "bytes | memoryview", /) -> int:  # type: ignore[override]  # Buffer needs Python 3.12
+    def write(self, lines: bytes | memoryview, /) -> int:  # type: ignore[override]  # Buffer needs Python 3.12
         """Queue the data and wait up to WRITE_TIMEOUT_SECONDS for it to drain. Always returns the full length."""
         with self._changed:
             self._queue.add(bytes(lines))

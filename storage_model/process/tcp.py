@@ -19,15 +19,13 @@ from asyncio.trsock import TransportSocket
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from aiohappyeyeballs import AddrInfoType, start_connection
 
 from storage_model.options.address import is_loopback
 from storage_model.process.host_name import get_family, get_host_name
 from storage_model.process.log_rate_limit import LogRateLimit
-
-_Protocol = TypeVar("_Protocol", bound=asyncio.BaseProtocol)
 
 _ATTEMPT_DELAY_SECONDS = 0.25
 """The time after which the next address of a name is tried in parallel (RFC 8305 §5)."""
@@ -137,9 +135,9 @@ def disable_loopback_pacing(server: asyncio.Server) -> None:
             disable_tcp_pacing(sock)
 
 
-async def connect(
-    new_protocol: Callable[[], _Protocol], host: str, port: int, loopback_source: str | None = None
-) -> tuple[asyncio.Transport, _Protocol]:
+async def connect[ProtocolT: asyncio.BaseProtocol](
+    new_protocol: Callable[[], ProtocolT], host: str, port: int, loopback_source: str | None = None
+) -> tuple[asyncio.Transport, ProtocolT]:
     """Connect to the first address of ``host`` that accepts. The caller sets the time limit. Raises OSError.
 
     A connection to a loopback address comes from ``loopback_source``, if that is given.

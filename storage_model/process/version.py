@@ -38,7 +38,7 @@ def _find_commit() -> str:
             return recorded
         commit = _run_git("log", "-1", "--no-show-signature", "--format=%cs %H").strip()
         return f"{commit} dirty" if _run_git("status", "--porcelain", "--untracked-files=no") else commit
-    except (OSError, ValueError, subprocess.SubprocessError):
+    except OSError, ValueError, subprocess.SubprocessError:
         return ""
 
 

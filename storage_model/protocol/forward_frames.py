@@ -97,7 +97,7 @@ class ForwardedCommand:
         return b"".join((_COMMAND.pack(self.cdb, self.reservation_version), self.data_out))
 
     @classmethod
-    def decode(cls, payload: Buffer, data_in_length: int) -> "ForwardedCommand":
+    def decode(cls, payload: Buffer, data_in_length: int) -> ForwardedCommand:
         """Decode a FORWARD payload. Raises RemoteProtocolError."""
         if len(payload) < _COMMAND.size:
             raise RemoteProtocolError(
@@ -130,7 +130,7 @@ class ForwardedOutcome:
         return b"".join((head, self.sense, self.data_in))
 
     @classmethod
-    def decode(cls, payload: Buffer) -> "ForwardedOutcome":
+    def decode(cls, payload: Buffer) -> ForwardedOutcome:
         """Decode the payload of the answer to FORWARD or FORWARD_WRITES. Raises RemoteProtocolError."""
         if not payload:
             return GOOD_OUTCOME
@@ -160,7 +160,7 @@ class ForwardedBatch(NamedTuple):
         )
 
     @classmethod
-    def decode(cls, payload: Buffer, count: int) -> "ForwardedBatch":
+    def decode(cls, payload: Buffer, count: int) -> ForwardedBatch:
         """Decode a FORWARD_WRITES payload with ``count`` writes. Raises RemoteProtocolError."""
         view = memoryview(payload)
         position = _BATCH.size + count * _WRITE.size
@@ -199,7 +199,7 @@ class BatchPart(NamedTuple):
         return _PART.pack(*self)
 
     @classmethod
-    def decode(cls, payload: Buffer) -> "BatchPart":
+    def decode(cls, payload: Buffer) -> BatchPart:
         """Decode a FORWARDED payload. Raises RemoteProtocolError."""
         if len(payload) != _PART.size:
             raise RemoteProtocolError(

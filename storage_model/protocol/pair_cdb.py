@@ -21,7 +21,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum, IntFlag
 from hashlib import sha256
-from typing import TypeAlias
 
 import construct as c
 
@@ -175,7 +174,7 @@ class PairControlOut:
         )
 
     @classmethod
-    def decode(cls, cdb: bytes) -> "PairControlOut":
+    def decode(cls, cdb: bytes) -> PairControlOut:
         """Parse a 16-byte CDB. Raises CheckCondition (INVALID FIELD IN CDB) with a field pointer."""
         service_action = cdb[1] & 0x1F
         if service_action not in PairOut._value2member_map_:
@@ -220,7 +219,7 @@ def decode_pair_control_in(cdb: bytes) -> tuple[PairIn, int]:
     return PairIn(service_action), int.from_bytes(cdb[10:14], "big")
 
 
-PairName: TypeAlias = tuple[int, str, str]
+type PairName = tuple[int, str, str]
 """The LUN of a pair, its name, and the name of its consistency group."""
 
 

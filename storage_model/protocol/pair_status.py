@@ -122,7 +122,7 @@ class WorkBytes(NamedTuple):
     total: int
 
     @classmethod
-    def add_up(cls, parts: Collection["WorkBytes"]) -> "WorkBytes":
+    def add_up(cls, parts: Collection[WorkBytes]) -> WorkBytes:
         return cls(sum(each.done for each in parts), sum(each.total for each in parts))
 
     @property
@@ -401,7 +401,7 @@ class PairStatus:
         return (len(data) - 4).to_bytes(4, "big") + data[4:]
 
     @classmethod
-    def decode(cls, data: Buffer) -> "PairStatus":
+    def decode(cls, data: Buffer) -> PairStatus:
         """Parse the parameter data. Raises ValueError if it is truncated or has an unsupported version."""
         try:
             length = 4 + int.from_bytes(data[:4])
@@ -432,7 +432,7 @@ class PairStatus:
                 mismatches=check_extents(fields.mismatches),
                 **plain,
             )
-        except (c.ConstructError, UnicodeDecodeError):  # their messages may span several lines
+        except c.ConstructError, UnicodeDecodeError:  # their messages may span several lines
             raise ValueError("pair status data is truncated or has an unsupported version") from None
 
 

@@ -33,7 +33,7 @@ class Proposal:
         return encode_parts(encode_json(document), *(self.dirty_bitmaps[name] for name in names))
 
     @classmethod
-    def decode(cls, payload: Buffer) -> "Proposal":
+    def decode(cls, payload: Buffer) -> Proposal:
         """Decode a PROPOSE payload. Raises RemoteProtocolError."""
         document, *bitmaps = decode_parts(payload, None) or [b""]
         label = "the peer's proposal of a pair state change"

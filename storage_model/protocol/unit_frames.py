@@ -14,8 +14,8 @@ from storage_model.protocol.link_frames import Payload
 from storage_model.standards.scsi_sense import AscAscq
 
 _MAX_HOSTS = 8192
-_HostName = Annotated[str, Meta(min_length=1, max_length=MAX_NAME_BYTES)]
-_Wwid = Annotated[str, Meta(max_length=512)]
+type _HostName = Annotated[str, Meta(min_length=1, max_length=MAX_NAME_BYTES)]
+type _Wwid = Annotated[str, Meta(max_length=512)]
 
 
 class UnitParameters(Message, frozen=True):

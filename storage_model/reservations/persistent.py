@@ -8,7 +8,7 @@ attentions.
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from types import MappingProxyType
-from typing import Any, TypeAlias
+from typing import Any
 
 from msgspec.structs import force_setattr
 
@@ -94,12 +94,12 @@ class ReservationChange:
     registration was preempted; PREEMPT AND ABORT aborts their commands (SPC-4 5.13.11.2.6).
     """
 
-    state: "PersistentReservation"
+    state: PersistentReservation
     attentions: tuple[tuple[ITNexus, AscAscq], ...] = ()
     preempted: frozenset[ITNexus] = frozenset()
 
 
-TransportIdResolver: TypeAlias = Callable[[], Collection[ITNexus]]
+type TransportIdResolver = Callable[[], Collection[ITNexus]]
 """A function that returns the nexuses named by the TransportIDs of a parameter list, or raises ``CheckCondition``.
 
 It is called only after the conflict check, because RESERVATION CONFLICT takes precedence over errors in the list.
@@ -197,7 +197,7 @@ class PersistentReservation(Stored, frozen=True):
         registration = self.registrations.get(nexus)
         return registration is not None and registration.key == key
 
-    def _next_generation(self, **changes: Any) -> "PersistentReservation":
+    def _next_generation(self, **changes: Any) -> PersistentReservation:
         return replace(self, generation=(self.generation + 1) & 0xFFFFFFFF, **changes)
 
     def register(
@@ -272,7 +272,7 @@ class PersistentReservation(Stored, frozen=True):
             attentions = _unit_attentions(left.registrations, nexus, AscAscq.RESERVATIONS_RELEASED)
         return ReservationChange(left._next_generation(aptpl=aptpl), attentions)
 
-    def _without_registrations(self, leaving: Collection[ITNexus]) -> "PersistentReservation":
+    def _without_registrations(self, leaving: Collection[ITNexus]) -> PersistentReservation:
         """Return the state without these registrations, and without the reservation if no holder remains.
 
         See SPC-4 table 71.
@@ -298,7 +298,7 @@ class PersistentReservation(Stored, frozen=True):
             return ReservationChange(self) if same and self.is_holder(nexus) else None
         return ReservationChange(self._with_holder(nexus, _parse_type(scope, type_code)))
 
-    def _with_holder(self, nexus: ITNexus, reservation_type: ReservationType) -> "PersistentReservation":
+    def _with_holder(self, nexus: ITNexus, reservation_type: ReservationType) -> PersistentReservation:
         holder = None if reservation_type.is_all_registrants else nexus
         return replace(self, reservation_type=reservation_type, holder=holder)
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 from enum import IntEnum
 from functools import partial
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from msgspec.structs import force_setattr
 
@@ -28,7 +28,7 @@ from storage_model.standards.scsi_persistent_reservation import (
 )
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 
-IsidLookup: TypeAlias = Callable[[TransportId], Collection[bytes]]
+type IsidLookup = Callable[[TransportId], Collection[bytes]]
 """A function that returns the ISIDs of the known ports of an initiator device (SPC-4 7.6.4.6)."""
 
 _Action = PrOutAction
@@ -56,7 +56,7 @@ class Scsi2Action(IntEnum):
 
 
 if TYPE_CHECKING:
-    _AnyAction: TypeAlias = PrOutAction | Scsi2Action
+    type _AnyAction = PrOutAction | Scsi2Action
 else:
     _AnyAction = int  # msgspec cannot decode a union of two enums, so PrOutRequest.validate selects one
 

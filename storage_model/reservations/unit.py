@@ -6,12 +6,11 @@ port and target port. The two kinds are mutually exclusive, so one object manage
 
 from collections.abc import Callable
 from enum import Enum
-from typing import TypeAlias
 
 from storage_model.nexus import ITNexus
 from storage_model.reservations.persistent import PersistentReservation
 
-VoidTest: TypeAlias = Callable[[PersistentReservation, ITNexus], bool]
+type VoidTest = Callable[[PersistentReservation, ITNexus], bool]
 """A function that returns True if the persistent reservation of a state must not exclude a nexus."""
 
 

@@ -6,7 +6,7 @@ lengths and offsets are bytes. PDUs on the hot path use ``struct``; the others a
 """
 
 from collections.abc import Callable
-from typing import ClassVar, Self, TypeAlias
+from typing import ClassVar, Self
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.formats import FrozenStruct
@@ -300,7 +300,8 @@ class R2TPdu(FrozenStruct, frozen=True):
         return cls(lun, itt, ttt, stat_sn, exp_cmd_sn, max_cmd_sn, r2t_sn, buffer_offset, desired)
 
 
-Pdu: TypeAlias = (
+# Not a `type` statement, because isinstance() needs the union itself.
+Pdu = (
     NopOutPdu
     | NopInPdu
     | ScsiCommandPdu

@@ -7,7 +7,7 @@ per size, which is tested against the ``construct`` layout.
 from collections.abc import Callable
 from enum import IntEnum
 from struct import Struct
-from typing import Final, TypeAlias
+from typing import Final
 
 import construct as c
 
@@ -135,12 +135,12 @@ def cdb_length(operation_code: int) -> int:
     return (6, 10, 10, 16, 16, 12, 16, 16)[operation_code >> 5]
 
 
-BlockFields: TypeAlias = tuple[int, int, int]
+type BlockFields = tuple[int, int, int]
 """The (flags, LBA, transfer length) of a block command. ``flags`` is CDB byte 1, or 0 for a 6-byte CDB.
 
 This is a plain tuple for speed, because one is created for every read and write.
 """
-BlockDecoder: TypeAlias = Callable[[bytes], BlockFields]
+type BlockDecoder = Callable[[bytes], BlockFields]
 
 # Byte 1 of the block commands (SBC-3 5.10 and following).
 FUA: Final = 0x08

@@ -183,7 +183,7 @@ class BasicParameters:
     transport_ids: bytes = b""
 
     @classmethod
-    def decode(cls, data: bytes) -> "BasicParameters":
+    def decode(cls, data: bytes) -> BasicParameters:
         """Decode the parameter list. Raises ``CheckCondition`` for an invalid length (SPC-4 6.16.1, 6.16.3)."""
         _check_list_length(len(data), BASIC_LENGTH)
         fields = BASIC_PARAMETER_LIST.parse(data)
@@ -216,7 +216,7 @@ class MoveParameters:
     aptpl: bool = False
 
     @classmethod
-    def decode(cls, data: bytes) -> "MoveParameters":
+    def decode(cls, data: bytes) -> MoveParameters:
         """Decode the parameter list. Raises ``CheckCondition`` for an invalid length (SPC-4 6.16.4)."""
         _check_list_length(len(data), BASIC_LENGTH)
         fields = MOVE_PARAMETER_LIST.parse(data)
@@ -317,7 +317,7 @@ def _decode_registrant(transport_id: bytes) -> TransportId:
     """Decode the TransportID of a registrant. One that is not for iSCSI gets its bytes in hexadecimal as its name."""
     try:
         return decode_transport_ids(transport_id, 0)[0]
-    except (CheckCondition, IndexError):
+    except CheckCondition, IndexError:
         return TransportId(transport_id.hex(), None)
 
 

@@ -196,7 +196,7 @@ class Sense(SenseFields, str):
     Raises ``ValueError`` if ``raw`` is not sense data.
     """
 
-    def __new__(cls, raw: bytes) -> "Sense":
+    def __new__(cls, raw: bytes) -> Sense:
         data = decode_sense(raw)
         sense = super().__new__(cls, f"{data.sense_key:X}/{data.asc:02X}/{data.ascq:02X}")
         sense._set_fields(raw, data)

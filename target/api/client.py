@@ -6,13 +6,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
-from typing import TypeAlias
 
 from storage_model.errors import ErrorCode, UserError
-from storage_model.formats import encode_json, from_json_value
+from storage_model.formats import Request, encode_json, from_json_value
 from storage_model.options.address import Address
 from storage_model.process.locations import ADMIN_SOCKET, short_socket_path
-from target.api.command import CommandSpec, RequestT, ResultT
+from target.api.command import CommandSpec
 from target.api.progress import Progress
 from target.api.protocol import (
     JSON_TYPE,
@@ -28,8 +27,8 @@ from target.api.protocol import (
 from target.network.dialer import WrongServer, describe_network_error, dial
 from target.network.http import HttpClientStream
 
-Streams: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
-OnProgress: TypeAlias = Callable[[Progress], None]
+type Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+type OnProgress = Callable[[Progress], None]
 
 
 class Unreachable(UserError):
@@ -54,17 +53,19 @@ class ApiClient:
     """The directory of the admin socket, or None over TLS."""
 
     @staticmethod
-    def on_admin_socket(state_dir: str | Path, timeout_seconds: float) -> "ApiClient":
+    def on_admin_socket(state_dir: str | Path, timeout_seconds: float) -> ApiClient:
         path = Path(state_dir, ADMIN_SOCKET)
         return ApiClient(str(path), partial(_connect_to_socket, path), timeout_seconds, state_dir=path.parent)
 
     @staticmethod
-    def over_tls(address: Address, fingerprint: bytes, token: str, timeout_seconds: float) -> "ApiClient":
+    def over_tls(address: Address, fingerprint: bytes, token: str, timeout_seconds: float) -> ApiClient:
         """Return a client that sends ``token`` only to the server whose certificate has ``fingerprint``."""
         connect = partial(_connect_over_tls, address, fingerprint)
         return ApiClient(str(address), connect, timeout_seconds, {"Authorization": f"Bearer {token}"})
 
-    async def call(self, spec: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
+    async def call[RequestT: Request, ResultT](
+        self, spec: CommandSpec[RequestT, ResultT], request: RequestT
+    ) -> ResultT:
         """Like :meth:`run`, with the types of ``spec``, and without confirmations."""
         return decode_result(spec.result, await self.run(spec.name, request.as_json()))
 
@@ -109,7 +110,7 @@ class ApiClient:
             problem = f"{self.label}: {describe_network_error(error)}"
             raise Unreachable(problem, fix="the command may be incomplete, so repeat it") from None
 
-    async def _exchange(self, http: HttpClientStream, command: str, body: bytes) -> AsyncGenerator[StreamLine, None]:
+    async def _exchange(self, http: HttpClientStream, command: str, body: bytes) -> AsyncGenerator[StreamLine]:
         """Send the request, and yield the lines of the response. Raises OSError, EOFError or ValueError."""
         headers = {"Accept": STREAM_TYPE, "Content-Type": JSON_TYPE, **self.headers}
         if await http.request("POST", command_path(command), headers, body) != HTTPStatus.OK:
@@ -125,7 +126,7 @@ class ApiClient:
         raise EOFError
 
 
-def decode_result(kind: type[ResultT], reply: JsonObject) -> ResultT:
+def decode_result[ResultT](kind: type[ResultT], reply: JsonObject) -> ResultT:
     """Convert the array's reply to the type ``kind``. Raises UserError."""
     try:
         return from_json_value(kind, reply)

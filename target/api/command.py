@@ -1,7 +1,6 @@
 """The declaration of a management command, which the array and the CLI share."""
 
 from dataclasses import KW_ONLY, dataclass
-from typing import Generic, TypeVar
 
 from storage_model.formats import Request
 
@@ -15,12 +14,8 @@ IS_CHANGED = "is_changed"
 """The key that the array adds to the result of such a command. It is False if the plan was empty."""
 
 
-RequestT = TypeVar("RequestT", bound=Request)
-ResultT = TypeVar("ResultT")
-
-
 @dataclass(frozen=True, slots=True)
-class CommandSpec(Generic[RequestT, ResultT]):
+class CommandSpec[RequestT: Request, ResultT]:
     """A command, such as ``volume add``. The JSON form of ``result`` is an object, which ``--json`` prints.
 
     A command that is not ``is_read_only`` needs an administrator, is logged, and presents a plan. One that

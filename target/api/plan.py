@@ -57,7 +57,7 @@ class Consent:
     is_forced: bool = False
 
     @classmethod
-    def parse(cls, values: Collection[str], *, is_forced: bool = False) -> "Consent":
+    def parse(cls, values: Collection[str], *, is_forced: bool = False) -> Consent:
         """Return the consent of the ``values`` of ``--accept``. Raises UserError."""
         kinds = [kind.value for kind in LossKind]
         for value in values:
@@ -104,12 +104,12 @@ class Plan(Message, frozen=True):
     def is_empty(self) -> bool:
         return not (self.actions or self.losses)
 
-    def __add__(self, other: "Plan") -> "Plan":
+    def __add__(self, other: Plan) -> Plan:
         actions = dict.fromkeys(self.actions + other.actions)
         losses = dict.fromkeys(self.losses + other.losses)
         return Plan(tuple(actions), tuple(losses), self.space + other.space, self.host_steps + other.host_steps)
 
-    def for_group(self, group: str, members: Collection[str]) -> "Plan":
+    def for_group(self, group: str, members: Collection[str]) -> Plan:
         """Return this plan with ``group`` as the object of its members' losses, so that one confirmation covers all."""
         losses = (replace(loss, object=group) if loss.object in members else loss for loss in self.losses)
         return replace(self, losses=tuple(losses))

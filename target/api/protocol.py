@@ -7,13 +7,14 @@ admitted command has status 200 instead, and one :class:`StreamLine` per line.
 A command that changes something continues if its client disconnects.
 """
 
-from typing import Any, TypeAlias
+from typing import Any
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.formats import Message
 from target.api.progress import Progress
 
-JsonObject: TypeAlias = dict[str, Any]
+# Not a `type` statement, because it is passed where a class is expected.
+JsonObject = dict[str, Any]
 
 DEFAULT_API_PORT = 3265
 API_VERSION = 1
@@ -58,7 +59,7 @@ class Failure(Message, frozen=True):
     code: ErrorCode = ErrorCode.REFUSED
 
     @classmethod
-    def of(cls, error: UserError) -> "Failure":
+    def of(cls, error: UserError) -> Failure:
         return cls(error.problem, error.fix, error.code)
 
     def to_error(self) -> UserError:

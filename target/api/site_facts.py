@@ -500,7 +500,7 @@ class SiteFacts(Message, frozen=True):
         """All certificates on which the site depends."""
         return self.link_certificates + self.witness_certificates
 
-    def restrict_to(self, volumes: Collection[VolumeFacts]) -> "SiteFacts":
+    def restrict_to(self, volumes: Collection[VolumeFacts]) -> SiteFacts:
         """Return the facts that an initiator may see if LUN masking limits it to ``volumes``.
 
         They contain no path, no address and no name of another volume. The only hosts that they name are the stale

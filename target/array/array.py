@@ -1,7 +1,5 @@
 """The composition root: builds an array from its configuration, starts it and stops it. [IO]"""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Opening of backing stores (memory, file, block device, NBD, Ceph RBD), and operations common to all of them. [IO]"""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -10,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeAlias, cast
+from typing import TYPE_CHECKING, cast
 
 from storage_model.errors import UserError
 from storage_model.volume import VolumeError
@@ -42,7 +40,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("pairvol.array")
 
-BackingStore: TypeAlias = "FileVolume | MemoryVolume | NbdVolume | RbdVolume"
+type BackingStore = FileVolume | MemoryVolume | NbdVolume | RbdVolume
 
 
 @dataclass(frozen=True, slots=True)

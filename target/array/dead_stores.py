@@ -124,7 +124,7 @@ class DeadStores:
             if check is not None:
                 check.start()
 
-    def _prepare_check(self, volume: ServedVolume, store: FileVolume) -> "ReopenedReplica | None":
+    def _prepare_check(self, volume: ServedVolume, store: FileVolume) -> ReopenedReplica | None:
         """Return the check of a replica's reopened store, or None if the volume is not paired."""
         if volume.control is None or volume.control.replica.role is PairRole.SMPL:
             return None

@@ -139,7 +139,7 @@ class Departure:
         try:
             reply = await self._peer.rpc.call(REPORT_HOST_PATHS, {})
             return from_json_value(HostPathsReport, reply).pairs
-        except (LinkDown, UserError, ValueError):
+        except LinkDown, UserError, ValueError:
             return None
 
     async def _run_round(self, at_peer: Mapping[str, HostPaths] | None, *, is_resyncing: bool) -> str:

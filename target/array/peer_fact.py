@@ -3,23 +3,20 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Generic, TypeVar
 
 from storage_model.volume import VolumeError
 from target.runtime.background_tasks import RunningTasks
 
-_T = TypeVar("_T")
 
-
-class PeerFact(Generic[_T]):
+class PeerFact[T]:
     """The ``latest`` value of a fact. ``save`` runs in the background, so that a slow disk does not delay the link."""
 
-    def __init__(self, stored: _T | None, save: Callable[[_T], Awaitable[None]]) -> None:
+    def __init__(self, stored: T | None, save: Callable[[T], Awaitable[None]]) -> None:
         self.latest = self._stored = stored
         self._save = save
         self._saving = RunningTasks()
 
-    def on_announced(self, value: _T) -> None:
+    def on_announced(self, value: T) -> None:
         """Record ``value``, and store it in the background."""
         self.latest = value
         if value != self._stored and not self._saving:

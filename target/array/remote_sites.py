@@ -1,7 +1,5 @@
 """An array's connections to the two other sites: its peer and the witness. [IO]"""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

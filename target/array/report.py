@@ -1,7 +1,5 @@
 """Construction of the array status report (LUs, sessions, problems), filtered by the requester's LUN mask. [IO]"""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Collection, Sequence

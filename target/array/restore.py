@@ -8,8 +8,6 @@ A restore replaces an unfinished one of the same volumes, unless both are of sna
 was lost midway can therefore still be restored from the other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Hashable, Sequence

@@ -3,13 +3,10 @@
 A snapshot is one kind of source, and a recovery point (``target.backup.restore.point_source``) the other.
 """
 
-from __future__ import annotations
-
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from storage_model.errors import UserError
 from storage_model.shell import format_command
@@ -20,7 +17,7 @@ from target.snapshots.rollback import SnapshotRollback
 
 log = logging.getLogger("pairvol.snapshot")
 
-ListChanges: TypeAlias = Callable[[str], Awaitable[Iterable[tuple[int, int]]]]
+type ListChanges = Callable[[str], Awaitable[Iterable[tuple[int, int]]]]
 """A function that returns the offset and length in bytes of the ranges that a restore may change in a volume."""
 
 

@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
-from typing import TypeVar
 
 from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.pair.record import PairEpoch, PairRecord, with_quarantined
@@ -45,10 +44,8 @@ from target.volumes.file_volume import FileVolume
 
 log = logging.getLogger("pairvol.array")
 
-T = TypeVar("T")
 
-
-async def _wait_shielded(task: "asyncio.Task[T]", seconds: float) -> T:
+async def _wait_shielded[T](task: asyncio.Task[T], seconds: float) -> T:
     """Return the task's result, or raise TimeoutError after ``seconds`` without cancelling the task.
 
     ``asyncio.wait_for`` is unsuitable: since Python 3.12 it needs a current task, and a command starts without one.
@@ -340,7 +337,7 @@ class ServedPair:
     async def on_data_lost(self, reason: str, *, is_suspected: bool) -> None:
         await self._snapshots.on_data_lost(self.control.replica.identity.volume_name, reason, is_suspected=is_suspected)
 
-    async def run_in_thread(self, work: Callable[[], T], /) -> T:
+    async def run_in_thread[T](self, work: Callable[[], T], /) -> T:
         return await asyncio.to_thread(work)
 
 

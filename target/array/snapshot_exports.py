@@ -133,7 +133,7 @@ class SnapshotExports:
 
     def __init__(
         self,
-        volumes: Mapping[str, "ServedVolume"],
+        volumes: Mapping[str, ServedVolume],
         volume_units: Mapping[int, LogicalUnit],
         snapshots: ArraySnapshots,
         server: DeviceServer,

@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from target.volume import Volume
 from target.volumes.file_volume import FileVolume
@@ -14,8 +14,6 @@ from target.volumes.store_access import StoreUnresponsive, access_store
 
 SLOW_WRITE_SECONDS = 2.0  # how long a command waits for a blocked write, before the disk counts as hung
 _STALL_POLL_SECONDS = 0.02
-
-_T = TypeVar("_T")
 
 
 class CheckedVolume(Protocol):
@@ -62,7 +60,7 @@ class StallCheck:
             with suppress(OSError):  # the I/O reports a failed disk
                 await access_store(store.path, partial(os.statvfs, store.file.real_path))
 
-    async def run_while_responding(self, work: Callable[[], Coroutine[None, None, _T]]) -> _T:
+    async def run_while_responding[T](self, work: Callable[[], Coroutine[None, None, T]]) -> T:
         """Run ``work`` for as long as the volume's disk responds. Otherwise cancel it, and raise StoreUnresponsive.
 
         This is for work of any duration under a lock that the replacement of the disk needs too.

@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 class LocalVault(Protocol):
     """The recovery points from which promoted volumes read."""
 
-    def open_point(self, point: SourcePoint) -> "BackingPoint": ...
+    def open_point(self, point: SourcePoint) -> BackingPoint: ...
 
     async def list_damage(self, point: SourcePoint) -> Sequence[tuple[int, int]] | None:
         """Return the offset and the length in bytes of each lost range, or None if the whole point is missing."""
@@ -80,7 +80,7 @@ class Storage:
         self._directory = directory
 
     @classmethod
-    def open(cls, config: ArrayConfig) -> "Storage":
+    def open(cls, config: ArrayConfig) -> Storage:
         """Lock the state directory, if there is one, and open the metadata. Raises UserError."""
         with ExitStack() as opened:
             directory = None if config.state_dir is None else StateDirectory(Path(config.state_dir))

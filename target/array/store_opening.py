@@ -111,7 +111,7 @@ async def open_store(
         # Close in the background, because closing waits for the reads that hang.
         context.tasks.add(asyncio.create_task(close_unused_store(storage, backend)))
         raise
-    except (UserError, VolumeError):
+    except UserError, VolumeError:
         await close_unused_store(storage, backend)
         raise
 

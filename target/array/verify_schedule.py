@@ -4,8 +4,6 @@ The primary site of a pair starts its verify, one pair at a time, and records th
 The sites exchange their records with their health facts, so the schedule continues after a swap or a failover.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """The parts of an array with which a volume is opened and served. [IO]"""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

@@ -5,8 +5,6 @@ offline as a whole, WWIDs are unique, and a start or a reload adds all of its vo
 of LUNs, which has the exported snapshots and a placeholder for each offline volume too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

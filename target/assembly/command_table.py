@@ -1,6 +1,6 @@
 """The tables of management commands, of the steps that they may run at the peer, and of their intents. [IO]"""
 
-from typing import Any, TypeVar
+from typing import Any
 
 from target.backup.commands.table import BACKUP_MODULES
 from target.health import commands as health
@@ -41,7 +41,6 @@ from target.management.commands.volume import set as volume_set
 from target.management.execution import context
 from target.management.execution.context import CommandHandler, Handlers, Intent, Operation, Step
 
-_OperationT = TypeVar("_OperationT", bound=Operation | Intent[Any])
 _MODULES = (
     accept,
     add,
@@ -80,8 +79,8 @@ _MODULES = (
 """The modules that define functions with ``@handles``, ``@step`` or ``@intent``."""
 
 
-def _collect(kind: type[_OperationT]) -> dict[str, _OperationT]:
-    table: dict[str, _OperationT] = {}
+def _collect[OperationT: Operation | Intent[Any]](kind: type[OperationT]) -> dict[str, OperationT]:
+    table: dict[str, OperationT] = {}
     for module in _MODULES:
         for value in vars(module).values():
             if isinstance(value, kind) and table.setdefault(value.name, value) is not value:

@@ -11,7 +11,7 @@ replicated. Nor does it have pair states, roles, committed sizes or WWIDs, which
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from hashlib import sha256
-from typing import Annotated, NamedTuple, TypeVar
+from typing import Annotated, NamedTuple
 
 from msgspec import Meta, field, structs
 
@@ -19,9 +19,6 @@ from storage_model.formats import Stored, Unsigned
 from target.catalog.retention import Retention
 from target.catalog.settings import VolumeSettings
 from target.catalog.witness import WitnessSettings
-
-_T = TypeVar("_T")
-_ScheduleT = TypeVar("_ScheduleT", bound="Schedule")
 
 SCHEDULE = "schedule"
 BACKUP = "backup"
@@ -91,7 +88,7 @@ class Reconfiguration(Removal, frozen=True, kw_only=True):
 
     settings: VolumeSettings
 
-    def make_entry(self, epoch: int, size_bytes: int) -> "VolumeEntry":
+    def make_entry(self, epoch: int, size_bytes: int) -> VolumeEntry:
         """Return the entry of the new pair, given the source's epoch and the size of its volume."""
         creation = Creation(self.source, after_epoch=epoch, should_overwrite=True)
         return VolumeEntry(replace(self.settings, size_bytes=size_bytes), creation, adopted_at=self.kept_at)
@@ -106,7 +103,7 @@ class VolumeEntry(Stored, frozen=True):
     """The sites whose local volume of this name becomes the replica. Any other site gets a new store."""
     removal: Removal | Reconfiguration | None = None
 
-    def with_size(self, size_bytes: int) -> "VolumeEntry":
+    def with_size(self, size_bytes: int) -> VolumeEntry:
         # Each change of the catalog calls this several times per volume, and dataclasses.replace is much slower.
         copy = structs.replace  # noqa: TID251
         return copy(self, settings=copy(self.settings, size_bytes=size_bytes))
@@ -164,10 +161,10 @@ class Host(Stored, frozen=True):
         names = (each.volume.partition("/") for each in self.mappings if each.site == _GRANT_SITE)
         return {GroupGrant(site, group) for site, _, group in names}
 
-    def without_grants(self, grants: Collection[GroupGrant]) -> "Host":
+    def without_grants(self, grants: Collection[GroupGrant]) -> Host:
         return replace(self, mappings=self.mappings - {each.as_mapping() for each in grants})
 
-    def loses_access(self, after: "Host | None") -> bool:
+    def loses_access(self, after: Host | None) -> bool:
         """Return True if the settings ``after`` may take anything from the host."""
         if after is None or self.volume_mappings - after.mappings or after.is_read_only > self.is_read_only:
             return True
@@ -240,14 +237,14 @@ class Catalog(Stored, frozen=True):
         mappings = {VolumeMapping(site, name) for site in sites}
         return sorted(key for key, host in self.hosts.items() if host.mappings & mappings)
 
-    def with_volume(self, name: str, entry: VolumeEntry) -> "Catalog":
+    def with_volume(self, name: str, entry: VolumeEntry) -> Catalog:
         kept = _omit(self.kept, name)
         removal = entry.removal
         if removal is not None and removal.alone_at in removal.kept_at:  # the peer's own removal may replace this one
             kept[name] = (removal.alone_at,)
         return replace(self, volumes=self.volumes | {name: entry}, kept=kept)
 
-    def with_live_settings(self, settings: Mapping[str, VolumeSettings]) -> "Catalog":
+    def with_live_settings(self, settings: Mapping[str, VolumeSettings]) -> Catalog:
         """Apply :meth:`VolumeSettings.with_live_settings` to the volumes that ``settings`` has by name."""
         changed = {
             name: replace(entry, settings=entry.settings.with_live_settings(settings[name]))
@@ -256,7 +253,7 @@ class Catalog(Stored, frozen=True):
         }
         return replace(self, volumes=self.volumes | changed)
 
-    def with_group_name(self, old: str, new: str, sites: Collection[str]) -> "Catalog":
+    def with_group_name(self, old: str, new: str, sites: Collection[str]) -> Catalog:
         """Rename the group ``old`` of ``sites``, with its grants and schedules. A repetition changes nothing."""
         members = {name: each.settings for name, each in self.volumes.items() if each.settings.group == old}
         catalog = self.with_live_settings({name: replace(each, group=new) for name, each in members.items()})
@@ -274,34 +271,34 @@ class Catalog(Stored, frozen=True):
             catalog = catalog.with_backup(old, None).with_backup(new, backup)
         return catalog
 
-    def with_size(self, name: str, size_bytes: int) -> "Catalog":
+    def with_size(self, name: str, size_bytes: int) -> Catalog:
         """Change the size of the volume ``name``, unless it has been removed."""
         if (entry := self.volumes.get(name)) is None:
             return self
         return replace(self, volumes=self.volumes | {name: entry.with_size(size_bytes)})
 
-    def with_hosts(self, hosts: Mapping[str, Host | None]) -> "Catalog":
+    def with_hosts(self, hosts: Mapping[str, Host | None]) -> Catalog:
         """Add or replace ``hosts``, and remove those that are None."""
         remaining = {name: host for name, host in {**self.hosts, **hosts}.items() if host is not None}
         return replace(self, hosts=remaining)
 
-    def with_schedule(self, name: str, schedule: SnapshotSchedule | None) -> "Catalog":
+    def with_schedule(self, name: str, schedule: SnapshotSchedule | None) -> Catalog:
         return replace(self, schedules=_omit(self.schedules, name) | ({name: schedule} if schedule else {}))
 
-    def with_backup(self, name: str, backup: BackupSchedule | None) -> "Catalog":
+    def with_backup(self, name: str, backup: BackupSchedule | None) -> Catalog:
         return replace(self, backups=_omit(self.backups, name) | ({name: backup} if backup else {}))
 
-    def with_token(self, name: str, token: ApiToken | None) -> "Catalog":
+    def with_token(self, name: str, token: ApiToken | None) -> Catalog:
         return replace(self, tokens=_omit(self.tokens, name) | ({name: token} if token else {}))
 
-    def without_schedules(self, names: Collection[str]) -> "Catalog":
+    def without_schedules(self, names: Collection[str]) -> Catalog:
         """End the snapshot schedules and the backups of ``names``."""
         return replace(self, schedules=_omit(self.schedules, *names), backups=_omit(self.backups, *names))
 
-    def without_overridden(self, entries: Collection[str]) -> "Catalog":
+    def without_overridden(self, entries: Collection[str]) -> Catalog:
         return replace(self, overridden={key: text for key, text in self.overridden.items() if key not in entries})
 
-    def without_volume(self, name: str) -> "Catalog":
+    def without_volume(self, name: str) -> Catalog:
         """Return the catalog without the entry of a replicated volume whose removal is complete.
 
         A site may have kept its replica as a local volume. The host mappings and schedules then pass to that volume.
@@ -331,15 +328,15 @@ class Catalog(Stored, frozen=True):
             hosts=hosts,
         )
 
-    def _with_schedules_at(self, name: str, sites: Sequence[str]) -> "Catalog":
+    def _with_schedules_at(self, name: str, sites: Sequence[str]) -> Catalog:
         """Let the schedules of a volume or group that becomes local run at one of the ``sites`` that keep its data."""
 
-        def move(schedule: _ScheduleT | None) -> _ScheduleT | None:
+        def move[ScheduleT: Schedule](schedule: ScheduleT | None) -> ScheduleT | None:
             return replace(schedule, site=sites[0]) if schedule and sites and schedule.site not in sites else schedule
 
         return self.with_schedule(name, move(self.schedules.get(name))).with_backup(name, move(self.backups.get(name)))
 
-    def without_local_volume(self, site: str, name: str) -> "Catalog":
+    def without_local_volume(self, site: str, name: str) -> Catalog:
         """Forget a local volume of ``site``, so that a later volume with its name does not inherit its hosts."""
         others = tuple(each for each in self.kept.get(name, ()) if each != site)
         catalog = replace(self, kept=_omit(self.kept, name) | ({name: others} if others else {}))
@@ -355,7 +352,7 @@ class Catalog(Stored, frozen=True):
         kept_at = tuple(each for each in entry.removal.kept_at if each != site)
         return catalog.with_volume(name, replace(entry, removal=replace(entry.removal, kept_at=kept_at)))
 
-    def without_site(self, site: str) -> "Catalog":
+    def without_site(self, site: str) -> Catalog:
         """Forget a removed ``site``. The removals of the replicated volumes no longer wait for it."""
         catalog = self
         for name in (name for name, entry in self.volumes.items() if entry.removal is not None):
@@ -370,7 +367,7 @@ class Catalog(Stored, frozen=True):
             {name: replace(host, near="") for name, host in catalog.hosts.items() if host.near == site}
         )
 
-    def without_local_volumes(self, site: str, replicas: Collection[str]) -> "Catalog":
+    def without_local_volumes(self, site: str, replicas: Collection[str]) -> Catalog:
         """Forget all volumes of a lost ``site``, except the ``replicas`` that its successor receives."""
         catalog = self
         mapped = {each.volume for host in self.hosts.values() for each in host.mappings}
@@ -379,5 +376,5 @@ class Catalog(Stored, frozen=True):
         return catalog
 
 
-def _omit(table: dict[str, _T], *names: str) -> dict[str, _T]:
+def _omit[T](table: dict[str, T], *names: str) -> dict[str, T]:
     return {key: value for key, value in table.items() if key not in names}

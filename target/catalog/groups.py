@@ -24,7 +24,7 @@ class Member(Message, frozen=True):
     """The configured size, or 0 if only the store knows it."""
 
     @classmethod
-    def of(cls, name: str, settings: VolumeSettings) -> "Member":
+    def of(cls, name: str, settings: VolumeSettings) -> Member:
         """Return the member for a volume that commands manage. Its pair has the same name."""
         pair = "" if settings.mode is Mode.LOCAL else name
         return cls(name, settings.lun, settings.mode, settings.group, pair, settings.is_quorum, settings.size_bytes)
@@ -113,5 +113,5 @@ class Groups:
         members = self.by_name[group].members if group in self.by_name else ()
         return [each for each in members if each.volume != volume]
 
-    def without(self, volume: str) -> "Groups":
+    def without(self, volume: str) -> Groups:
         return Groups(each for each in self.members.values() if each.volume != volume)

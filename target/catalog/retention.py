@@ -141,7 +141,7 @@ class Retention(Stored, frozen=True):
             spans.append((gap_seconds, count * gap_seconds))
         return spans
 
-    def describe_lost_coverage(self, every_seconds: int, new: "Retention", new_every_seconds: int) -> str:
+    def describe_lost_coverage(self, every_seconds: int, new: Retention, new_every_seconds: int) -> str:
         """Return the longest history that ``new`` no longer provides, such as ``one per 1d for 3d``, or ""."""
         offered = new._list_spans(new_every_seconds)
         for gap_seconds, reach_seconds in sorted(self._list_spans(every_seconds), key=lambda span: -span[1]):

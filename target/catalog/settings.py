@@ -38,7 +38,7 @@ class Fence(StrEnum):
     AUTO = "auto"
 
     @classmethod
-    def of(cls, pair: PairSettings) -> "Fence":
+    def of(cls, pair: PairSettings) -> Fence:
         return cls.AUTO if pair.has_auto_failover else cls[pair.fence.name]
 
     @property
@@ -92,16 +92,16 @@ class VolumeSettings(CommonSettings, Stored, frozen=True):
         """True if the volume has automatic failover, in either mode."""
         return self.mode is Mode.ACTIVE_ACTIVE or self.fence is Fence.AUTO
 
-    def with_live_settings(self, other: "VolumeSettings") -> "VolumeSettings":
+    def with_live_settings(self, other: VolumeSettings) -> VolumeSettings:
         """Return a copy with those settings of ``other`` that can change without a new store or a new pair."""
         return replace(self, group=other.group, fence=other.fence, reads=other.reads, tuning=other.tuning)
 
-    def with_pair(self, pair: PairSettings) -> "VolumeSettings":
+    def with_pair(self, pair: PairSettings) -> VolumeSettings:
         """Return a copy with the settings that a pair has in its configuration or in an epoch."""
         reads = ReadMode.LEASE if pair.uses_leases else ReadMode.CONFIRMED
         return replace(self, group=pair.group, fence=Fence.of(pair), reads=reads)
 
-    def without_pair(self, group: str) -> "VolumeSettings":
+    def without_pair(self, group: str) -> VolumeSettings:
         """Return the settings of the local volume in ``group`` that remains when the pair is deleted."""
         return replace(self, mode=Mode.LOCAL, group=group, fence=Fence.NEVER, reads=ReadMode.CONFIRMED)
 

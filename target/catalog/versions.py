@@ -56,7 +56,7 @@ _KEEP_RULES = Retention.__struct_fields__
 """Each is a fact of its own, so that a merge keeps every snapshot that either site keeps."""
 _TABLES = {"overridden": "overridden"}
 """The fields of the catalog in which each item is one fact, by the first part of its path."""
-_Path = tuple[str, ...]
+type _Path = tuple[str, ...]
 """The name of a fact. Its first two parts name the entry of the catalog to which it belongs. No part has a space."""
 
 
@@ -81,7 +81,7 @@ class Outline(Message, frozen=True):
         """Return True if the fact ``path``, which the change ``stamp`` wrote, has been deleted since."""
         return path not in self.stamps and self.includes(stamp)
 
-    def merge(self, other: "Outline") -> "Outline":
+    def merge(self, other: Outline) -> Outline:
         """Return the outline that has the deletions of both."""
         horizon = max(self.horizon, other.horizon)
         both = sorted((*self.stamps.items(), *other.stamps.items()))
@@ -112,7 +112,7 @@ class CatalogVersion(Stored, frozen=True, dict=True):
     def includes(self, change: Change) -> bool:
         return change.number <= self.horizon or change in self.history
 
-    def extends(self, other: "CatalogVersion") -> bool:
+    def extends(self, other: CatalogVersion) -> bool:
         """Return True if this version has continued the history of ``other``, and so is the result of their merge."""
         if not other.history or other.history == self.history or other.horizon > self.horizon:
             return False
@@ -123,7 +123,7 @@ class CatalogVersion(Stored, frozen=True, dict=True):
         """Return the change that added ``volume``, which distinguishes it from earlier volumes of that name."""
         return self.stamps.get(f"volume {volume}")
 
-    def commit(self, catalog: Catalog, nonce: str, now: float = 0.0) -> "CatalogVersion":
+    def commit(self, catalog: Catalog, nonce: str, now: float = 0.0) -> CatalogVersion:
         """Return the next version, which has ``catalog``. ``nonce`` must be random, and ``now`` is the Unix time."""
         latest = max((each.number for each in self.history), default=self.horizon)
         change = Change(max(latest + 1, int(now * 1000)), nonce)
@@ -136,7 +136,7 @@ class CatalogVersion(Stored, frozen=True, dict=True):
         }
         return _build_version(facts, self.history | {change}, self.horizon)
 
-    def merge(self, other: "CatalogVersion") -> "CatalogVersion":
+    def merge(self, other: CatalogVersion) -> CatalogVersion:
         """Return the version that includes the changes of both. The result does not depend on their order."""
         ours = self._index_facts()
         theirs = other._index_facts()
@@ -155,7 +155,7 @@ class CatalogVersion(Stored, frozen=True, dict=True):
 
         return _build_version(facts, self.history | other.history, max(self.horizon, other.horizon))
 
-    def describe_overridden(self, other: "CatalogVersion") -> dict[str, str]:
+    def describe_overridden(self, other: CatalogVersion) -> dict[str, str]:
         """Describe the concurrent changes that a merge with ``other`` discards, keyed as in ``Catalog.overridden``.
 
         Volumes are left out. A site can only remove or unpair one alone, and the merge keeps what either site has kept.
@@ -209,7 +209,7 @@ class CatalogVersion(Stored, frozen=True, dict=True):
         }
         return replace(self.catalog, hosts=hosts, tokens=tokens)
 
-    def _index_facts(self) -> dict[_Path, "_Fact"]:
+    def _index_facts(self) -> dict[_Path, _Fact]:
         return {path: _Fact(self.stamps[" ".join(path)], value) for path, value in _list_facts(self.catalog)}
 
 

@@ -20,7 +20,7 @@ class WitnessSettings(Request, frozen=True):
     private_key: str | None = None
     password: str | None = None
 
-    def applied_to(self, previous: "WitnessSettings | None") -> "WitnessSettings":
+    def applied_to(self, previous: WitnessSettings | None) -> WitnessSettings:
         """Return these settings with the credentials that they keep from ``previous``."""
         if previous is None or not self.keep_credentials:
             return replace(self, keep_credentials=False)

@@ -77,7 +77,7 @@ class Gateway:
         self._task = asyncio.create_task(self._run())
 
     @classmethod
-    async def open(cls, name: ImageName, member: GatewayMember, block_length: int, *, is_exclusive: bool) -> "Gateway":
+    async def open(cls, name: ImageName, member: GatewayMember, block_length: int, *, is_exclusive: bool) -> Gateway:
         """Open the image and wait until the gateway is active or standby. On UserError, the image is unmodified."""
         async with _starting(name):
             gateway = cls(await _open_image(name), member, block_length, is_exclusive=is_exclusive)

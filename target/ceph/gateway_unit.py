@@ -140,7 +140,7 @@ class GatewayUnit:
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
                 yield self._gateway.membership
-        except (TimeoutError, VolumeError):
+        except TimeoutError, VolumeError:
             raise CheckCondition(SenseKey.NOT_READY, _NOT_READY_ASC[InTransition]) from None
 
     async def _commit(

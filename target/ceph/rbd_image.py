@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from storage_model.pair.extents import Extents
 from storage_model.shell import format_command
@@ -23,8 +23,6 @@ from target.migrations.ceph_record import convert_heartbeat
 from target.runtime.worker_threads import WorkerThreads
 from target.volumes.network_volume import DoneCallback, ServerLost
 from target.volumes.system_modules import NATIVE_CALLBACK_SOURCES
-
-T = TypeVar("T")
 
 _HEARTBEAT_PREFIX = "~beat."  # sorts after the record's keys, so that these are always within _MAX_OMAP_KEYS
 _MAX_OMAP_KEYS = 256
@@ -133,9 +131,9 @@ class RbdImage(CephConnection):
         if problem := self._find_unsafe_setting(self._image):
             raise ImageUnusable(problem)
 
-    def _call(
+    def _call[T](
         self, threads: WorkerThreads, work: Callable[[], T], causes: Mapping[int, str] | None = None
-    ) -> "asyncio.Future[T]":
+    ) -> asyncio.Future[T]:
         if self._closing is not None:
             raise ServerLost(f"{self.name} is closed")
         return threads.run(self._translate_errors(causes or {})(work))
@@ -214,7 +212,7 @@ class RbdImage(CephConnection):
         self.size_bytes = await self._call(self._image_threads, lambda: int(self._image.size()))
         return self.size_bytes
 
-    def resize(self, size_bytes: int) -> "asyncio.Future[None]":
+    def resize(self, size_bytes: int) -> asyncio.Future[None]:
         """Enlarge the image, unless it already has ``size_bytes``. Call this only with the image's lock."""
 
         def resize() -> None:
@@ -223,7 +221,7 @@ class RbdImage(CephConnection):
 
         return self._call(self._image_threads, resize)
 
-    def read_mapped_ranges(self, offset_bytes: int, length_bytes: int) -> "asyncio.Future[MappedRanges]":
+    def read_mapped_ranges(self, offset_bytes: int, length_bytes: int) -> asyncio.Future[MappedRanges]:
         """Return the parts of a range that may have data. Call this only with the image's lock."""
 
         def query() -> MappedRanges:
@@ -262,12 +260,12 @@ class RbdImage(CephConnection):
             self._monitor_probe = self._call(self._monitor_threads, self._cluster.wait_for_latest_osdmap)
         await asyncio.shield(self._monitor_probe)
 
-    def create_snapshot(self, name: str) -> "asyncio.Future[None]":
+    def create_snapshot(self, name: str) -> asyncio.Future[None]:
         """Create a snapshot. Call this only with the image's lock, because librbd would otherwise take that."""
         flags = self._rbd.RBD_SNAP_CREATE_SKIP_QUIESCE  # a frozen standby gateway would delay the quiesce request
         return self._call(self._monitor_threads, lambda: self._image.create_snap(name, flags))
 
-    def remove_snapshot(self, name: str) -> "asyncio.Future[None]":
+    def remove_snapshot(self, name: str) -> asyncio.Future[None]:
         """Remove a snapshot, if it exists. Call this only with the image's lock."""
 
         def remove() -> None:
@@ -397,14 +395,14 @@ class RbdImage(CephConnection):
         if reply[4:] != name.encode():  # after the length
             raise self._rados.ObjectNotFound(name, errno=errno.ENOENT)
 
-    def write_undo(self, undo_record: bytes) -> "asyncio.Future[None]":
+    def write_undo(self, undo_record: bytes) -> asyncio.Future[None]:
         """Store the undo record, which holds the old data of an atomic write.
 
         An empty record means that no atomic write is in flight.
         """
         return self._call(self._image_threads, lambda: self._pool.write_full(f"{self.record_object}.undo", undo_record))
 
-    def read_undo(self) -> "asyncio.Future[bytes]":
+    def read_undo(self) -> asyncio.Future[bytes]:
         """Return the old data that a gateway saved for an unfinished atomic write (the undo record), or b""."""
 
         def read() -> bytes:

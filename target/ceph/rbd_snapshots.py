@@ -13,7 +13,6 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from itertools import zip_longest
-from typing import TypeVar
 
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import DirtyBitmap
@@ -30,7 +29,6 @@ from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS, ServerLost, b
 
 log = logging.getLogger("pairvol.snapshot")
 
-T = TypeVar("T")
 
 NAME_PREFIX = "pairvol."
 CREATE_TIMEOUT_SECONDS = 3.0
@@ -318,7 +316,7 @@ class RbdSnapshots:
             raise SnapshotLost(f"{self._volume.name}: the snapshot is invalid or has been deleted")
         return self._records[number]
 
-    async def _query(self, number: int, call: Callable[[str], Awaitable[T]]) -> T:
+    async def _query[T](self, number: int, call: Callable[[str], Awaitable[T]]) -> T:
         """Make a call with the RBD name of a snapshot, and invalidate the snapshot if Ceph no longer has it."""
         name = format_rbd_name(self._require(number))
         try:
@@ -331,7 +329,7 @@ class RbdSnapshots:
     async def _list_names(self) -> list[str]:
         return await self._limit(self._volume.image.list_snapshots(), REQUEST_TIMEOUT_SECONDS)
 
-    async def _limit(self, call: Awaitable[T], seconds: float) -> T:
+    async def _limit[T](self, call: Awaitable[T], seconds: float) -> T:
         """Await a call to Ceph. Raises InTransition, which hosts retry, after a timeout or a lost connection."""
         task = asyncio.ensure_future(call)  # not asyncio.timeout, because SCSI commands start outside any task
         try:

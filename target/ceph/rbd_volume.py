@@ -135,7 +135,7 @@ class RbdVolume(NetworkVolume):
         )
         await self.image.write_undo(b"")
 
-    async def call_with_lock(self, begin: "Callable[[RbdImage], asyncio.Future[None]]") -> None:
+    async def call_with_lock(self, begin: Callable[[RbdImage], asyncio.Future[None]]) -> None:
         """Make a call that needs the image's lock. Like a write, it fails at a standby and delays a switchover.
 
         It has no timeout and should not be cancelled, because an abandoned request would hold all host I/O.
@@ -174,9 +174,7 @@ class RbdVolume(NetworkVolume):
     def _submit(self, command: str, first: int | bytes, second: int, done: DoneCallback) -> None:
         self.image.submit(command, first, second, done)
 
-    async def _request_in_thread(
-        self, begin: "Callable[[], asyncio.Future[Any]]", deadline: float | None = None
-    ) -> Any:
+    async def _request_in_thread(self, begin: Callable[[], asyncio.Future[Any]], deadline: float | None = None) -> Any:
         return await self._request(
             lambda done: begin().add_done_callback(lambda it: done(it.exception() or it.result())), deadline
         )

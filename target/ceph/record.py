@@ -74,18 +74,18 @@ class GatewayRecord(Stored, frozen=True):
 
     def with_reservation(
         self, state: PersistentReservation, effects: ReservationEffects = _NO_EFFECTS
-    ) -> "GatewayRecord":
+    ) -> GatewayRecord:
         """Return the record with a new reservation state."""
         before = self.reservation_update.update
         entry = ReservationUpdate(0, (before.number + 1) & 0xFFFFFFFF, state)
         return replace(self, reservation_update=ReservationProposal(entry, before.version, effects))
 
-    def without_reserve(self, effects: ReservationEffects = _NO_EFFECTS) -> "GatewayRecord":
+    def without_reserve(self, effects: ReservationEffects = _NO_EFFECTS) -> GatewayRecord:
         """Return the record with any SCSI-2 RESERVE released."""
         state = self.reservation
         return self if state.scsi2_holder is None else self.with_reservation(replace(state, holder=None), effects)
 
-    def without_gateway(self, client: str) -> "GatewayRecord":
+    def without_gateway(self, client: str) -> GatewayRecord:
         """Return the record without a gateway, releasing a RESERVE held through its ports (SPC-2 5.5.1)."""
         if client not in self.members:
             return self
@@ -97,7 +97,7 @@ class GatewayRecord(Stored, frozen=True):
         members = {each: member for each, member in self.members.items() if each != client}
         return replace(record, members=members, active="" if self.active == client else self.active)
 
-    def with_locker(self, client: str) -> "GatewayRecord":
+    def with_locker(self, client: str) -> GatewayRecord:
         """Return a copy of the record that lists ``client`` as a possible holder of the image's exclusive lock.
 
         Store the copy before the client takes the lock, so that other gateways may break that lock if the client dies.

@@ -96,7 +96,7 @@ async def _serve(source: ConfigSource, config: ArrayConfig, control: FaultContro
                 await _prepare_stop(running.array, stop_signals)
 
 
-async def _prepare_stop(array: Array, stop_signals: "asyncio.Queue[signal.Signals]") -> None:
+async def _prepare_stop(array: Array, stop_signals: asyncio.Queue[signal.Signals]) -> None:
     """Keep serving until the peer has taken over as far as it can, or until the next signal."""
     if array.peer is None:
         return

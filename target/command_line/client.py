@@ -7,11 +7,12 @@ from abc import abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, closing, nullcontext
 from dataclasses import KW_ONLY, dataclass
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from storage_model.errors import ErrorCode, UserError
+from storage_model.formats import Request
 from target.api.client import ApiClient, CannotConnect, decode_result
-from target.api.command import ACCEPT, COMMON_ARGUMENTS, DRY_RUN, IS_CHANGED, CommandSpec, RequestT, ResultT
+from target.api.command import ACCEPT, COMMON_ARGUMENTS, DRY_RUN, IS_CHANGED, CommandSpec
 from target.api.plan import Consent, Plan
 from target.api.prompt import can_ask, confirm_plan
 from target.api.protocol import JsonObject
@@ -33,12 +34,11 @@ from target.runtime.output.streams import render
 if TYPE_CHECKING:
     from initiator_shim.initiator.transport import IscsiSession
 
-ConnectionT = TypeVar("ConnectionT")
-Runner = Callable[["IscsiSession", argparse.Namespace], Awaitable[int]]
+type Runner = Callable[[IscsiSession, argparse.Namespace], Awaitable[int]]
 
 
 @dataclass(frozen=True, slots=True)
-class ConnectedCommand(Command, Generic[ConnectionT]):
+class ConnectedCommand[ConnectionT](Command):
     """A command that runs on a connection to an array.
 
     ``run`` executes it, prints its output and returns the exit status, or raises PairvolError.
@@ -132,7 +132,7 @@ class ApiCommand(ConnectedCommand[ApiClient]):
 
 
 @dataclass(frozen=True, slots=True)
-class Call(Generic[RequestT, ResultT]):
+class Call[RequestT: Request, ResultT]:
     """A management command of the array, with the conversions between it and the command line.
 
     ``build_request`` may raise UserError. By default, each field of the request is the option of the same name.
@@ -238,7 +238,7 @@ def choosing_command(
     return ApiCommand(name, help_text, run, add_all_arguments, lambda args: choose(args).prepare(args), **options)
 
 
-def array_command(
+def array_command[RequestT: Request, ResultT](
     spec: CommandSpec[RequestT, ResultT],
     help_text: str,
     format_result: Callable[[ResultT], Output],

@@ -12,7 +12,7 @@ from target.management.pair_control.exit_codes import UNREACHABLE, USER_ERROR
 
 SURPLUS_WORD = ""
 """The key of ``replaced_options`` for a positional argument too many."""
-AddArguments = Callable[[argparse.ArgumentParser], object]
+type AddArguments = Callable[[argparse.ArgumentParser], object]
 
 
 class UsageError(UserError):

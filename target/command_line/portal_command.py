@@ -5,15 +5,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import closing
 
 from initiator_shim.initiator.transport import IscsiSession
-from storage_model.formats import to_json_value
+from storage_model.formats import Request, to_json_value
 from target.api.advice_binding import check_advice
-from target.api.command import (
-    COMMON_ARGUMENTS,
-    IS_CHANGED,
-    CommandSpec,
-    RequestT,
-    ResultT,
-)
+from target.api.command import COMMON_ARGUMENTS, IS_CHANGED, CommandSpec
 from target.api.plan import DryRunEnded, Plan
 from target.api.prompt import confirm_plan
 from target.command_line.client import Runner, print_plan, print_result
@@ -25,7 +19,7 @@ from target.management.pair_control.commands import Operator
 from target.management.pair_control.exit_codes import OK
 
 
-def run_with_cdbs(
+def run_with_cdbs[RequestT: Request, ResultT](
     spec: CommandSpec[RequestT, ResultT],
     function: Callable[[PairAccess, Operator, RequestT], Awaitable[ResultT]],
     format_result: Callable[[ResultT], str],

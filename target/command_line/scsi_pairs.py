@@ -48,7 +48,7 @@ class ScsiPairs:
                 continue  # not a volume, or a volume without a configured pair
             if status.flags & StatusFlag.CONFIGURED:
                 found[lun] = status
-        return list(map(PairUnit, found, mark_shared_names(found.values())))
+        return list(map(PairUnit, found, mark_shared_names(found.values()), strict=True))
 
     async def read_status(self, lun: int) -> PairStatus:
         return await report_pair_status(self._executor, lun, self._timeout)

@@ -21,6 +21,7 @@ from initiator_shim.initiator.session_errors import (
 from initiator_shim.initiator.transport import IscsiSession, RetryingSession
 from initiator_shim.pair_client import PairCommandFailed, report_array
 from storage_model.errors import ErrorCode, UserError
+from storage_model.formats import Request
 from storage_model.options.address import Address, format_address
 from storage_model.process.locations import (
     ADMIN_SOCKET,
@@ -30,7 +31,7 @@ from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.iscsi_codes import LoginStatus
 from target.api.array_report import ArrayReport
 from target.api.client import ApiClient
-from target.api.command import CommandSpec, RequestT, ResultT
+from target.api.command import CommandSpec
 from target.api.protocol import SESSION_HEADER
 from target.command_line.connection import (
     SiteRule,
@@ -48,7 +49,7 @@ _API_FIX = (
 _ACCOUNT_FAILURES = (LoginStatus.AUTHENTICATION_FAILURE, LoginStatus.AUTHORIZATION_FAILURE)
 
 
-async def call_array(
+async def call_array[RequestT: Request, ResultT](
     session: IscsiSession, spec: CommandSpec[RequestT, ResultT], request: RequestT, timeout: float
 ) -> ResultT:
     """Run a command in the array of ``session``. Raises UserError, also if that is not on this machine.

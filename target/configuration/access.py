@@ -16,7 +16,7 @@ from target.configuration.volumes import MAX_LUN
 
 MAX_PATTERN_LENGTH = 223  # the maximum length of an iSCSI name (RFC 7143 §4.2.7.1)
 
-Network = IPv4Network | IPv6Network
+type Network = IPv4Network | IPv6Network
 
 
 def _check_pattern(text: str, where: str) -> str:

@@ -24,6 +24,7 @@ class LunRecord(NamedTuple):
     is_removed: bool = False
 
 
+# Not a `type` statement, because it is passed where a class is expected.
 LunHistory = tuple[LunRecord, ...]
 """The removed volumes, oldest first, followed by the configured ones."""
 

@@ -7,7 +7,7 @@ import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from storage_model.errors import UserError, did_you_mean
 from target.configuration.access import AccessConfig, ChapConfig, check_luns
@@ -33,8 +33,6 @@ from target.configuration.schema import (
     write_table,
 )
 from target.configuration.volumes import VolumeConfig
-
-_Table = TypeVar("_Table", bound=Table)
 
 _ARRAY_OPTIONS = {"iqn": "--iqn", "background_rate": "--background-rate", "allow_faults": "--allow-faults"}
 _HTTP_OPTIONS = {"listen": "--http"}
@@ -94,7 +92,7 @@ def _collect(options: Mapping[str, Any], names: Mapping[str, str]) -> Document:
     return {key: value for key, value in values.items() if value is not None}
 
 
-def _override(table: _Table, values: Document, origin: Origin) -> _Table:
+def _override[TableT: Table](table: TableT, values: Document, origin: Origin) -> TableT:
     """Return ``table`` with the ``values`` from ``origin``. Errors about its other keys still name the file."""
     labels = {origin.path(key): table.origin.label(key) for key in write_table(table) if key not in values}
     origin = Origin(origin.source, option_names=origin.option_names, labels=labels)
@@ -106,7 +104,7 @@ def _override(table: _Table, values: Document, origin: Origin) -> _Table:
 def _override_login(login: LoginSection, texts: Sequence[str]) -> LoginSection:
     """Apply each ``--login KEY=VALUE``. The last value of a key applies, but all must be valid."""
     keys = list_keys(LoginSection)
-    values = Document()
+    values: Document = {}
     origin = Origin("--login", option_names={})
     for text in texts:
         name, _, value = text.partition("=")
@@ -138,12 +136,12 @@ def parse_access_option(text: str, number: int = 0) -> AccessConfig:
     return _parse_settings(AccessConfig, text, f"--access (number {number + 1})")
 
 
-def _parse_settings(table: type[_Table], text: str, where: str) -> _Table:
+def _parse_settings[TableT: Table](table: type[TableT], text: str, where: str) -> TableT:
     """Parse ``NAME=VALUE,FLAG,…``. Raises UserError, which does not echo ``text``, because it may contain a secret."""
     kinds = (str, list, bool)  # the order in which an error lists the settings
     settings = dict(sorted(list_settings(table).items(), key=lambda item: kinds.index(item[1].kind)))
 
-    values = Document()
+    values: Document = {}
     for item in text.split(","):
         name, _, value = item.partition("=")
         if (key := settings.get(name)) is None:
@@ -206,7 +204,7 @@ def _split_volume_option(text: str, where: str) -> Document:
     """Return the settings by key. The size comes first without a name, and ``thin`` and ``full`` are flags."""
     settings = list_volume_settings()
     items = text.split(",")
-    values = Document()
+    values: Document = {}
     # The first item is the size, unless it names a setting with a value, such as file=PATH.
     first = settings.get(items[0].partition("=")[0])
     if first is None or first.kind is bool:

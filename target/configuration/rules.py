@@ -34,7 +34,7 @@ MAX_SCHEDULES = 1024
 _TRANSITIONAL = (InstallationRule.PARTLY_REPLICATED, InstallationRule.SCHEDULE_SUBJECT, InstallationRule.OVERRIDDEN)
 """The rules that a command may break, because the operator needs several commands to reach a valid state."""
 
-_Choice = tuple[str, str]
+type _Choice = tuple[str, str]
 
 
 class SiteInventory(Message, frozen=True):
@@ -50,7 +50,7 @@ class SiteInventory(Message, frozen=True):
     exports: dict[int, tuple[str, str]] = field(default_factory=dict)
     """The volume or group and the name of each snapshot that is being served, by LUN."""
 
-    def with_member(self, member: Member) -> "SiteInventory":
+    def with_member(self, member: Member) -> SiteInventory:
         """Add a volume, or replace the one with its name."""
         return replace(self, members=(*(each for each in self.members if each.volume != member.volume), member))
 

@@ -8,6 +8,8 @@ A section is a subclass of :class:`Table`, and a key is one of its fields::
 The parser, the command-line settings, ``pairvol config show`` and the reload checks all follow from the field. Its
 docstring is its Markdown row in ``target/docs/configuration.md``, and may end with ``Default: TEXT.``
 
+An alias for the annotation of a key must be a plain assignment. A ``type`` statement would hide its markers.
+
 msgspec checks one key at a time, so that an error can name the key, the value and the valid values.
 """
 
@@ -19,7 +21,7 @@ from enum import Enum, auto
 from functools import cache
 from pathlib import PurePath
 from types import UnionType
-from typing import Annotated, Any, TypeAlias, TypeVar, get_args, get_origin
+from typing import Annotated, Any, get_args, get_origin
 
 from msgspec import NODEFAULT, Meta, ValidationError, convert, structs
 
@@ -29,16 +31,13 @@ from storage_model.options.address import parse_address
 from storage_model.options.secret import SecretSource, is_env_var_name
 from storage_model.options.sizes import format_copy_rate, parse_copy_rate
 
-Document: TypeAlias = dict[str, Any]
+type Document = dict[str, Any]
 """A parsed TOML file, or one of its tables."""
 
 COMMAND_LINE = "command line"
 """The source of a configuration that has no file."""
 
 TYPE_NAMES = {str: "text", int: "a whole number", bool: "true or false", list: "a list", dict: "a table"}
-
-_Marker = TypeVar("_Marker")
-_Table = TypeVar("_Table", bound="Table")
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +150,7 @@ class Key(FrozenStruct, frozen=True):
     default: Any
     markers: tuple[object, ...] = ()
 
-    def find(self, marker_type: type[_Marker]) -> _Marker | None:
+    def find[MarkerT](self, marker_type: type[MarkerT]) -> MarkerT | None:
         return next((marker for marker in self.markers if isinstance(marker, marker_type)), None)
 
     @property
@@ -184,7 +183,7 @@ def list_keys(table: type[Table]) -> Mapping[str, Key]:
     return keys
 
 
-def read_table(table: type[_Table], values: Any, origin: Origin, position: int = 0) -> _Table:
+def read_table[TableT: Table](table: type[TableT], values: Any, origin: Origin, position: int = 0) -> TableT:
     """Validate the TOML table ``values`` and return it as a ``table``. Raises UserError."""
     if not isinstance(values, dict):
         raise UserError(f"{origin.source}: [{origin.table}] must be a table")
@@ -257,7 +256,7 @@ def _suggest_spelling(key: Key, value: Any, origin: Origin) -> str:
 def _conforms(value: Any, annotation: Any) -> bool:
     try:
         convert(value, annotation)
-    except (ValidationError, UnicodeEncodeError):  # an argument may not be valid UTF-8
+    except ValidationError, UnicodeEncodeError:  # an argument may not be valid UTF-8
         return False
     return True
 
@@ -293,7 +292,7 @@ def write_value(key: Key, value: Any) -> Any:
     return value if (converted := key.find(Converted)) is None else converted.format(value)
 
 
-def list_fixed_changes(old: _Table, new: _Table) -> Iterator[Key]:
+def list_fixed_changes[TableT: Table](old: TableT, new: TableT) -> Iterator[Key]:
     """Yield the keys that differ although a reload may not change them, and the sections that contain such a key."""
     for key in list_keys(type(old)).values():
         before = getattr(old, key.attribute)

@@ -153,15 +153,15 @@ class SiteRecord(Stored, frozen=True):
         """True if the array admits only initiators that match an access rule, even while it has no rule."""
         return self.setup is not None or self.has_had_rules
 
-    def with_volume(self, name: str, volume: VolumeRecord | None) -> "SiteRecord":
+    def with_volume(self, name: str, volume: VolumeRecord | None) -> SiteRecord:
         """Add or replace the volume ``name``, or remove it if ``volume`` is None."""
         volumes = {**self.volumes, name: volume}
         return replace(self, volumes={key: each for key, each in volumes.items() if each is not None})
 
-    def with_setup(self, change: Callable[[Setup], Setup]) -> "SiteRecord":
+    def with_setup(self, change: Callable[[Setup], Setup]) -> SiteRecord:
         assert self.setup is not None
         return replace(self, setup=change(self.setup))
 
-    def with_peer(self, change: Callable[[PeerRecord], PeerRecord]) -> "SiteRecord":
+    def with_peer(self, change: Callable[[PeerRecord], PeerRecord]) -> SiteRecord:
         assert self.setup is not None and self.setup.peer is not None
         return replace(self, setup=replace(self.setup, peer=change(self.setup.peer)))

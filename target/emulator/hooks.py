@@ -34,7 +34,7 @@ class EmulatorFaultHooks(FaultHooks):
         self._faults = faults
         self.recorder: WriteRecorder | None = None
 
-    def set_recorder(self, recorder: "WriteRecorder | None") -> None:
+    def set_recorder(self, recorder: WriteRecorder | None) -> None:
         """Pass the hosts' commands through ``recorder``, or end that."""
         self.recorder = recorder
         self.active = self._faults.active if recorder is None else [recorder]
@@ -81,7 +81,7 @@ class EmulatorPortalHooks(PortalHooks):
     """
 
     def __init__(
-        self, faults: FaultInjector, checks: CheckResults | None, find_disk: FindDisk, trace: "Trace | None" = None
+        self, faults: FaultInjector, checks: CheckResults | None, find_disk: FindDisk, trace: Trace | None = None
     ) -> None:
         self.history = faults.history
         self.trace = trace

@@ -55,7 +55,7 @@ _CLOSE_POLL_SECONDS = 0.002
 _STOPPED = "array stopped"
 _START_FAILED = "array failed to start"
 
-_current: ContextVar["EventHistory | None"] = ContextVar("history", default=None)
+_current: ContextVar[EventHistory | None] = ContextVar("history", default=None)
 
 
 def select_events(events: Sequence[Event], since: float = 0.0, names: Collection[str] = ()) -> list[Event]:

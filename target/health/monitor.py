@@ -5,8 +5,6 @@ facts. In the background, one periodic sample serves both the peer and the event
 only if it has changed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -14,7 +14,7 @@ from storage_model.options.address import peer_address
 from target.iscsi.chap import Challenges, ChapAccount, RandomBytes
 from target.scsi.unit.lun_mask import LunMask, Role
 
-Network = IPv4Network | IPv6Network
+type Network = IPv4Network | IPv6Network
 
 NOBODY = "iqn.2026-11.org.pairvol:nobody"
 """The initiator of a rule that matches no name. It keeps an array closed that would otherwise have no rule."""
@@ -51,7 +51,7 @@ class AccessRule:
         name = normalise_name(name)
         return fnmatchcase(name, normalise_name(self.initiator)) or (bool(name) and name == self.shim)
 
-    def revokes_access(self, old: "AccessRule", luns: Collection[int]) -> bool:
+    def revokes_access(self, old: AccessRule, luns: Collection[int]) -> bool:
         """Return True if an initiator admitted under the rule ``old`` loses access under this rule.
 
         It does if all of its ``luns`` become hidden, if it becomes read-only, or if a new CHAP user name is required. A

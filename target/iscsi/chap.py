@@ -21,7 +21,7 @@ from storage_model.standards.iscsi_chap import (
 )
 from storage_model.standards.iscsi_codes import LoginStatus
 
-RandomBytes = Callable[[int], bytes]
+type RandomBytes = Callable[[int], bytes]
 MAX_RECENT_CHALLENGES = 4096
 _MAX_CHALLENGE_ATTEMPTS = 4
 

@@ -8,7 +8,7 @@ is empty, and writes :meth:`Connection.data_to_send` to the socket.
 from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
 from enum import Enum, IntEnum, auto
 from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.requests import ImplicitStatus
@@ -63,7 +63,7 @@ from target.runtime.sendable import Sendable
 from target.scsi.unit.lun_mask import LunMask
 from target.scsi.unit.task import OUTCOME_UNKNOWN, InjectedOutcome, ScsiTask, TaskOutcome, TaskResult
 
-Event: TypeAlias = (
+type Event = (
     OutstandingCommand
     | TaskManagementReceived
     | LoginCompleted
@@ -73,9 +73,8 @@ Event: TypeAlias = (
     | PduRejected
 )
 """An event of a connection. Execute the task of an ``OutstandingCommand``, then call :meth:`Connection.complete`."""
-BeginTask: TypeAlias = Callable[[ScsiTask], TaskResult]
+type BeginTask = Callable[[ScsiTask], TaskResult]
 """The type of ``ScsiTarget.begin``, which starts a SCSI task."""
-T = TypeVar("T")
 LOGIN_DATA_SEGMENT_LENGTH = 8192  # MaxRecvDataSegmentLength before it is declared (§13.12)
 # Requests that consume a CmdSN unless they are immediate (§4.2.2.1).
 _CMD_SN_OPCODES = frozenset(
@@ -247,7 +246,7 @@ class Connection:
         """Process ``count`` bytes that were received into the buffer from :meth:`segment_buffer`."""
         return self._receive(self._stream.receive_in_place, count, now)
 
-    def _receive(self, parse: Callable[[T], list[RawPdu]], received: T, now: float) -> list[Event]:
+    def _receive[T](self, parse: Callable[[T], list[RawPdu]], received: T, now: float) -> list[Event]:
         self._last_received = now
         if self.phase is Phase.ENDED:
             return []
@@ -274,7 +273,7 @@ class Connection:
         events: Iterator[Event],
         begin: BeginTask,
         on_command_done: Callable[[OutstandingCommand, TaskOutcome | Exception], None],
-    ) -> "tuple[Event | None, Coroutine[Any, Any, TaskOutcome] | None]":
+    ) -> tuple[Event | None, Coroutine[Any, Any, TaskOutcome] | None]:
         """Start the commands at the front of ``events``, stopping at the first event that the caller must handle.
 
         Return that event, already consumed from ``events``, and if it is a command, the coroutine to await. Return

@@ -342,7 +342,7 @@ class IscsiPortal:
         for connection in list(self._connections):
             connection.recheck_access(luns)
 
-    def track_task(self, task: "asyncio.Task[None]") -> None:
+    def track_task(self, task: asyncio.Task[None]) -> None:
         """Keep a strong reference to ``task`` until it finishes, because asyncio holds only a weak one."""
         self._tasks.add(task)
 

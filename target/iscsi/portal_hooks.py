@@ -35,7 +35,7 @@ class PortalHooks:
 
     history: RequestHistory | None = None
     """The record of received requests. If there is one, all connections are traced."""
-    trace: "Trace | None" = None
+    trace: Trace | None = None
     """A trace that outlives the array, and replaces that of its configuration."""
 
     def create_request_filter(

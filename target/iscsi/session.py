@@ -1,11 +1,9 @@
 """Session state: negotiated parameters, the CmdSN window, and the session table (RFC 7143 §4.2)."""
 
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from storage_model.standards.serial_number import in_window, serial_add
 
-T = TypeVar("T")
 MAX_TSIH = 0xFFFF
 
 
@@ -27,7 +25,7 @@ class SessionParameters:
     initiator_max_recv_data_segment_length: int = 8192
 
 
-class CommandWindow(Generic[T]):
+class CommandWindow[T]:
     """CmdSN ordering and flow control (§4.2.2.1).
 
     ``active`` counts commands that were delivered but not completed. Each occupies one slot of the window, so MaxCmdSN
@@ -119,7 +117,7 @@ class SessionKey:
     portal_group_tag: int = 1
 
 
-class SessionTable(Generic[T]):
+class SessionTable[T]:
     """The active sessions and their TSIHs, by ``SessionKey``. ``T`` is the portal's per-session object."""
 
     def __init__(self) -> None:

@@ -82,7 +82,7 @@ class TracedConnection(PortalConnection):
         if self._observer is not None and data:
             self._observe(self._observer.observe_initiator, data)
 
-    def _observe(self, method: Callable[..., None], *data: "bytes | memoryview") -> None:
+    def _observe(self, method: Callable[..., None], *data: bytes | memoryview) -> None:
         try:
             method(*data, self._loop.time())
         except Exception:  # a bug in the checks must not affect the connection
@@ -91,7 +91,7 @@ class TracedConnection(PortalConnection):
             )
             self._observer = None
 
-    def _capture(self, data: "bytes | memoryview", *, by_server: bool = False) -> None:
+    def _capture(self, data: bytes | memoryview, *, by_server: bool = False) -> None:
         if self._tcp_stream is not None and data:
             self._trace.write(self._site, self._tcp_stream.data(data, by_server=by_server))
 

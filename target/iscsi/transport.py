@@ -8,7 +8,7 @@ from asyncio.trsock import TransportSocket
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator
 from functools import partial
 from time import monotonic
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 from storage_model.event_marks import STEP
 from storage_model.nexus import ITNexus
@@ -70,8 +70,6 @@ _ABORTED_DATA_OUT_SECONDS = 0.5
 A response must not overtake them (RFC 7143 §11.4.2), but an initiator that sends none must not hang either.
 """
 
-T = TypeVar("T")
-
 
 def socket_address(name: Any) -> str:
     """Format a socket address tuple as ``host:port``, ignoring any further (IPv6) fields."""
@@ -87,15 +85,15 @@ class PortalConnectionOwner(SessionPortal["PortalConnection"], Protocol):
     buffer_usage: BufferUsage
     hooks: PortalHooks
 
-    def admit(self, connection: "PortalConnection", /) -> bool: ...
-    def remove_connection(self, connection: "PortalConnection", /) -> None: ...
+    def admit(self, connection: PortalConnection, /) -> bool: ...
+    def remove_connection(self, connection: PortalConnection, /) -> None: ...
     def describe_target(self, tag: int, local_address: str, /) -> TargetDescription: ...
     def new_connection_limits(self) -> Limits: ...
     def is_contended(self, now: float, /) -> bool: ...
-    def is_sole_sender(self, connection: "PortalConnection", /) -> bool: ...
+    def is_sole_sender(self, connection: PortalConnection, /) -> bool: ...
     def reset_sole_sender(self) -> None: ...
-    def can_log(self, connection: "PortalConnection", /) -> bool: ...
-    def track_task(self, task: "asyncio.Task[None]", /) -> None: ...
+    def can_log(self, connection: PortalConnection, /) -> bool: ...
+    def track_task(self, task: asyncio.Task[None], /) -> None: ...
     def drop_all(self, reason: str, /) -> None: ...
 
 
@@ -486,7 +484,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         if transport.get_write_buffer_size() > MAX_UNSENT_BYTES:
             transport.pause_reading()
 
-    def _start(self, coroutine: Coroutine[Any, Any, T], done: Callable[[T], None]) -> None:
+    def _start[T](self, coroutine: Coroutine[Any, Any, T], done: Callable[[T], None]) -> None:
         task = eager.start(coroutine, done)
         if task is not None:
             self._track_task(task)
@@ -495,11 +493,11 @@ class PortalConnection(asyncio.BufferedProtocol):
         """Run a coroutine that changes the ``Connection``, and then handle the results."""
         self._start(coroutine, lambda _: self._on_deadline())
 
-    def _track_task(self, task: "asyncio.Task[None]") -> None:
+    def _track_task(self, task: asyncio.Task[None]) -> None:
         self._portal.track_task(task)
         task.add_done_callback(self._on_task_done)
 
-    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             self._on_internal_error(error)
 

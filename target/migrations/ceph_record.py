@@ -6,11 +6,11 @@ An image's volume ID, its undo record and the names of its snapshots have never 
 import base64
 import json
 from collections.abc import Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from target.migrations.chain import Chain
 
-_Document: TypeAlias = dict[str, Any]
+type _Document = dict[str, Any]
 
 
 def _convert_hex(digits: str) -> str:

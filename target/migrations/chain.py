@@ -2,15 +2,12 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from storage_model.errors import UserError
 
-Data = TypeVar("Data")
-
 
 @dataclass(frozen=True)
-class Chain(Generic[Data]):
+class Chain[Data]:
     """The migrations of one kind of data, whose present format has the number ``latest``.
 
     ``steps`` has each earlier format that a release has written, and the function that converts it to the next one.

@@ -82,7 +82,7 @@ def _explaining_errors(state_dir: Path) -> Iterator[None]:
     except sqlite3.Error as error:
         fix = "check the free space and the disk, or restore the file from a backup"
         raise UserError(f"{problem}: {METADATA_FILE}: {error}; nothing is lost", fix=fix) from None
-    except (ValueError, KeyError, TypeError):  # the message could quote the vault's secret
+    except ValueError, KeyError, TypeError:  # the message could quote the vault's secret
         fix = f"restore config.d, {METADATA_FILE} and {_SETTINGS_FILE} from a backup"
         raise UserError(f"{problem}: a record is damaged", fix=fix) from None
 

@@ -21,7 +21,6 @@ from functools import partial
 from hashlib import sha256
 from itertools import groupby
 from pathlib import Path
-from typing import TypeAlias
 
 from target.migrations.vault_snapshots import (
     REGION_BYTES,
@@ -48,7 +47,7 @@ _ZEROS = bytes(_DIGEST_BYTES)
 _LOST = b"\xff" * _DIGEST_BYTES
 _EMPTY_LEAF = _ZEROS * _FAN_OUT
 
-_Digests: TypeAlias = dict[int, bytes]
+type _Digests = dict[int, bytes]
 """The digests of all regions of a volume, joined in *leaves* of ``_FAN_OUT``. A leaf of zeros may be missing."""
 
 

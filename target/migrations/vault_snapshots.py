@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from storage_model.checksum import crc32c
 from target.migrations.database_reading import open_read_only
@@ -29,7 +29,7 @@ _PAIR = struct.Struct("<II")
 _DATA_ENTRY = 1
 _ZEROS_ENTRY = 2
 
-Record: TypeAlias = dict[str, Any]
+type Record = dict[str, Any]
 """The JSON of a row of the table ``snapshot``."""
 
 

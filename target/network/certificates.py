@@ -36,7 +36,7 @@ def generate_service_certificate(purpose: str, host: str) -> KeyPair:
     return generate_self_signed(purpose, x509.DNSName(host) if address is None else x509.IPAddress(address))
 
 
-def generate_self_signed(purpose: str, subject: "GeneralName") -> KeyPair:
+def generate_self_signed(purpose: str, subject: GeneralName) -> KeyPair:
     """Generate a P-256 key, and a self-signed certificate with the subjectAltName ``subject``."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes
@@ -98,5 +98,5 @@ def _read_expiry(certificate: bytes) -> datetime.datetime | None:
 
     try:
         return x509.load_der_x509_certificate(certificate).not_valid_after_utc
-    except (ValueError, x509.InvalidVersion):  # OpenSSL accepts some encodings that this parser rejects
+    except ValueError, x509.InvalidVersion:  # OpenSSL accepts some encodings that this parser rejects
         return None

@@ -10,7 +10,7 @@ class KeyPair(Stored, frozen=True):
     private_key: str
 
     @classmethod
-    def split(cls, pem: str) -> "KeyPair":
+    def split(cls, pem: str) -> KeyPair:
         """Return the parts of a text that has one certificate and then its key."""
         certificate, end, private_key = pem.partition("-----END CERTIFICATE-----\n")
         return cls(certificate + end, private_key)

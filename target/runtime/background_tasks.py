@@ -3,7 +3,7 @@
 import logging
 from asyncio import Task, gather
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from storage_model.pair.record import PairRefused
 from storage_model.volume import VolumeError
@@ -11,17 +11,16 @@ from storage_model.volume import VolumeError
 log = logging.getLogger("pairvol.pair")
 
 
-T = TypeVar("T")
-WaitWithTimeout = Callable[[Task[T], float], Awaitable[T]]
+type WaitWithTimeout[T] = Callable[[Task[T], float], Awaitable[T]]
 """A function that awaits a task for at most the given seconds.
 
 On timeout it raises TimeoutError and leaves the task running.
 """
-Offload = Callable[[Callable[[], Any]], Awaitable[Any]]
+type Offload = Callable[[Callable[[], Any]], Awaitable[Any]]
 """A function that calls a CPU-bound function outside the event loop, and returns its result."""
 
 
-async def run_inline(work: Callable[[], T]) -> T:
+async def run_inline[T](work: Callable[[], T]) -> T:
     """The ``Offload`` for an event loop that must not use threads, such as the simulator's."""
     return work()
 

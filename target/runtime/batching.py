@@ -3,17 +3,14 @@
 from asyncio import Future, create_task
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from target.runtime import eager
 from target.runtime.background_tasks import RunningTasks
 from target.runtime.eager import EagerFuture
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
-
-class Batcher(Generic[Item, Result]):
+class Batcher[Item, Result]:
     """Passes the submitted items to ``execute`` in batches of at most ``limit``, and ``concurrency`` batches at a time.
 
     Items that are submitted in one event-loop iteration, or while no further batch may start, form one batch. An item
@@ -49,7 +46,7 @@ class Batcher(Generic[Item, Result]):
         self._was_alone = False  # the last batch had a single item
         self._tasks = RunningTasks()
 
-    def submit(self, item: Item) -> "Future[Result]":
+    def submit(self, item: Item) -> Future[Result]:
         """Return a future of the result for ``item``. The item is executed even if that future is cancelled."""
         result: EagerFuture[Result] = EagerFuture()
         if self._was_alone and not (self._running or self._items) and self._is_urgent(item):

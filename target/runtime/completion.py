@@ -5,12 +5,10 @@ For a mirrored write, three coroutines and an asyncio future cost more CPU time 
 
 from asyncio import Future
 from collections.abc import Callable, Generator
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-class Completion(Generic[T]):
+class Completion[T]:
     """A lightweight future: it delivers one result or exception to one callback.
 
     Complete it only from an event-loop callback, outside any task, and only when all shared state is consistent,

@@ -13,9 +13,7 @@ Code that runs eagerly has no current task, and so must not use ``asyncio.timeou
 from asyncio import Future, Task, create_task
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from functools import partial
-from typing import Any, Generic, Protocol, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Protocol
 
 
 class TaskOwner(Protocol):
@@ -24,7 +22,7 @@ class TaskOwner(Protocol):
     def add(self, task: Task[Any], /) -> None: ...
 
 
-class EagerFuture(Future[T]):
+class EagerFuture[T](Future[T]):
     """A future that a task can await as usual, and that resumes a coroutine of :func:`run` directly."""
 
     resume: Callable[[], None] | None = None
@@ -63,7 +61,7 @@ def call_soon(callback: Callable[[], None]) -> None:
     future.set_result(None)
 
 
-def run(
+def run[T](
     coroutine: Coroutine[Any, Any, T],
     owner: TaskOwner,
     done: Callable[[T | Exception], None] | None = None,
@@ -100,7 +98,7 @@ def run(
         call_soon(partial(done, result))
 
 
-async def report(rest: Awaitable[T], done: Callable[[T | Exception], None] | None) -> None:
+async def report[T](rest: Awaitable[T], done: Callable[[T | Exception], None] | None) -> None:
     """Await ``rest``, and pass its result or exception to ``done``, outside the current task."""
     result: T | Exception
     try:
@@ -113,7 +111,7 @@ async def report(rest: Awaitable[T], done: Callable[[T | Exception], None] | Non
         call_soon(partial(done, result))
 
 
-class _SuspendedCoroutine(Generic[T]):
+class _SuspendedCoroutine[T]:
     """An awaitable that continues a coroutine that was started outside a Task and has suspended.
 
     ``waits_for`` is the object, usually a future, that the coroutine yielded when it suspended.
@@ -142,11 +140,11 @@ class _SuspendedCoroutine(Generic[T]):
                 return result
 
 
-async def _finish(rest: _SuspendedCoroutine[T], done: Callable[[T], None]) -> None:
+async def _finish[T](rest: _SuspendedCoroutine[T], done: Callable[[T], None]) -> None:
     done(await rest)
 
 
-def start(coroutine: Coroutine[Any, Any, T], done: Callable[[T], None]) -> Task[None] | None:
+def start[T](coroutine: Coroutine[Any, Any, T], done: Callable[[T], None]) -> Task[None] | None:
     """Run a coroutine eagerly and pass its result to ``done``. Return its Task if it suspends, else None.
 
     An exception before the first suspension propagates to the caller; a later one becomes the Task's exception.
@@ -159,7 +157,7 @@ def start(coroutine: Coroutine[Any, Any, T], done: Callable[[T], None]) -> Task[
     return resume_in_task(coroutine, waits_for, done)
 
 
-def resume_in_task(coroutine: Coroutine[Any, Any, T], waits_for: Any, done: Callable[[T], None]) -> Task[None]:
+def resume_in_task[T](coroutine: Coroutine[Any, Any, T], waits_for: Any, done: Callable[[T], None]) -> Task[None]:
     """Create a Task that finishes a suspended coroutine and passes its result to ``done``.
 
     The coroutine was started outside a Task. ``waits_for`` is the object, usually a future, that it yielded.

@@ -53,7 +53,7 @@ class InflightLimit:
         self._wake_waiters()
         return True
 
-    def hold(self, size_bytes: int) -> "_HeldSlot":
+    def hold(self, size_bytes: int) -> _HeldSlot:
         """Return an asynchronous context manager that acquires a slot and releases it."""
         return _HeldSlot(self, size_bytes)
 

@@ -77,9 +77,9 @@ class OperationCounters:
         starts = [*self.waiting.copy().values(), *other_starts]
         return self._clock() - min(starts) if starts else 0.0
 
-    def include(self, other: "OperationCounters") -> None:
+    def include(self, other: OperationCounters) -> None:
         """Add the totals of ``other``."""
-        self.buckets = list(map(add, self.buckets, other.buckets))
+        self.buckets = list(map(add, self.buckets, other.buckets, strict=True))
         self.total_bytes += other.total_bytes
         self.total_seconds += other.total_seconds
 

@@ -91,7 +91,7 @@ class PacedJob:
         self._last_bytes = 0
         pacer.hosts.restart(pacer.clock())
 
-    async def begin_step(self, length_bytes: int, *, round_trips: int = 1) -> "Step":
+    async def begin_step(self, length_bytes: int, *, round_trips: int = 1) -> Step:
         """Wait until a step that covers ``length_bytes`` may start. Run it in a ``with`` block of the result.
 
         The caller must not hold a write gate, a range lock or an admission to the link, or hosts would wait too.

@@ -1,10 +1,8 @@
 """The type of data that can be sent on a socket: a memory buffer or a file range."""
 
-from typing import TypeAlias
-
 from storage_model.volume import Buffer, FileRange
 
-Sendable: TypeAlias = Buffer | FileRange
+type Sendable = Buffer | FileRange
 
 
 def slice_sendable(data: Sendable, start: int, end: int) -> Sendable:

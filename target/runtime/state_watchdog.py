@@ -37,7 +37,7 @@ class StateWatchdog:
         self._ticks += 1
         self.slow_ticks += bool(self._in_flight)
 
-    async def run(self, write: "Callable[[], Future[None]]") -> None:
+    async def run(self, write: Callable[[], Future[None]]) -> None:
         """Start ``write`` and wait for it. Raises its error, or InTransition if the state directory is stalled."""
         if self._is_stalled:
             raise InTransition(_STALLED_MESSAGE)
@@ -59,7 +59,7 @@ class StateWatchdog:
                 if not result.done():
                     result.set_exception(InTransition(reason))
 
-    def _on_write_done(self, result: "Future[None]", operation: "Future[None]") -> None:
+    def _on_write_done(self, result: Future[None], operation: Future[None]) -> None:
         if self._ticks - self._in_flight.pop(result) < SLOW_STATE_SAVE_TICKS:
             self.slow_ticks = 0
         self._is_stalled = self._is_stalled and bool(self._in_flight)

@@ -14,7 +14,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Hashable
 from queue import Empty, SimpleQueue
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 from target.runtime.eager import EagerFuture
@@ -23,8 +23,7 @@ THREADS_PER_DISK = 16
 _IDLE_SECONDS = 10.0
 """How long a thread waits for work before it ends."""
 
-_T = TypeVar("_T")
-_Call: TypeAlias = tuple["WorkerThreads", Callable[[], Any], EagerFuture[Any], asyncio.AbstractEventLoop]
+type _Call = tuple[WorkerThreads, Callable[[], Any], EagerFuture[Any], asyncio.AbstractEventLoop]
 
 
 class WorkerThreads:
@@ -49,13 +48,13 @@ class WorkerThreads:
         """Return the number of threads in the pool."""
         return len(self._pool.threads)
 
-    def run(self, work: Callable[[], _T]) -> "asyncio.Future[_T]":
+    def run[T](self, work: Callable[[], T]) -> asyncio.Future[T]:
         """Run ``work`` in a thread and return a future for its result.
 
         Raises OSError after :meth:`shut_down`, and if no thread can be started.
         """
         self._loop = loop = asyncio.get_running_loop()
-        future: EagerFuture[_T] = EagerFuture(loop=loop)
+        future: EagerFuture[T] = EagerFuture(loop=loop)
         pool = self._pool
         call = (self, work, future, loop)
 
@@ -127,7 +126,7 @@ class _Pool:
             self.threads = []
             self.queue = SimpleQueue()
 
-    def _run_worker(self, queue: "SimpleQueue[_Call | None]", threads: list[threading.Thread]) -> None:
+    def _run_worker(self, queue: SimpleQueue[_Call | None], threads: list[threading.Thread]) -> None:
         """Execute queued calls, and send their results to the event loop, until this thread is idle or receives None.
 
         ``queue`` and ``threads`` are arguments because :meth:`stop_if_idle` gives the pool new ones.

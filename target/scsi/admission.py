@@ -154,7 +154,7 @@ class Admission:
             return False  # the general path notes the first write after a win
         try:
             return self.check(lu, nexus, row, b"", None) is _GOOD
-        except (CheckCondition, VolumeError):
+        except CheckCondition, VolumeError:
             return False
 
 

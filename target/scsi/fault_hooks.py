@@ -9,7 +9,7 @@ from target.scsi.unit.command_row import CommandRow
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.volume import Volume
 
-Execute = Callable[[], Awaitable[TaskOutcome] | TaskOutcome]
+type Execute = Callable[[], Awaitable[TaskOutcome] | TaskOutcome]
 """A function that repeats the admission check of the command and starts it."""
 
 

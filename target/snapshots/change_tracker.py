@@ -154,7 +154,7 @@ class ChangeTracker:
         return SavedTracker(self.base, changed.compress())
 
     @classmethod
-    def load(cls, saved: SavedTracker) -> "ChangeTracker":
+    def load(cls, saved: SavedTracker) -> ChangeTracker:
         """Continue after :meth:`save`, on a store that has not changed since. Raises ValueError."""
         tracker = cls()
         tracker.base = saved.base

@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 from weakref import WeakSet
 
 from storage_model.errors import UserError
@@ -36,8 +35,6 @@ _MEASUREMENT_SECONDS = 0.05
 _BLOCK_LENGTH = 512
 _NAME = re.compile(r"(?P<owner>[0-9a-f]+-[0-9a-f]+)\.(?P<number>[0-9]+)(?P<overlay>\.overlay)?")
 _OPEN_FLAGS = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
-
-_T = TypeVar("_T")
 
 
 class SnapshotsUnavailable(UserError):
@@ -294,8 +291,8 @@ class SideFileDirectory:
                 _ = self._directory_thread.run(self.close_unclaimed)
         self._directory_thread.abandon()
 
-    async def _run(self, work: Callable[[], _T]) -> _T:
-        def run_timed() -> _T:
+    async def _run[T](self, work: Callable[[], T]) -> T:
+        def run_timed() -> T:
             self._busy_since = time.monotonic()
             try:
                 return work()

@@ -2,21 +2,21 @@
 
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from contextlib import AbstractContextManager
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.snapshot import SnapshotRecord
 from storage_model.volume import Buffer, Extent, MediumFailure, Writes
 from target.volume import Volume
 
-Invalidate: TypeAlias = Callable[[Collection[int], str], Awaitable[None]]
+type Invalidate = Callable[[Collection[int], str], Awaitable[None]]
 """A function that records, with a reason, that a volume's snapshots with these numbers are lost.
 
 It raises ``VolumeError`` if that record is not durable.
 """
 
 
-ReadFromPeer: TypeAlias = Callable[[int, int], Awaitable[Buffer | None]]
+type ReadFromPeer = Callable[[int, int], Awaitable[Buffer | None]]
 """A function that returns a range (offset, length) of the volume from its peer, or None unless that is equal."""
 
 

@@ -2,11 +2,10 @@
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from operator import attrgetter
-from typing import TypeAlias
 
 from storage_model.snapshot import SnapshotRecord
 
-RecordKey: TypeAlias = tuple[int, str]
+type RecordKey = tuple[int, str]
 """The number of a snapshot, and the name of one of its volumes."""
 
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from threading import Lock
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any
 
 from storage_model.errors import UserError
 from storage_model.volume import MediumFailure
@@ -23,8 +23,7 @@ from target.volumes.two_pass_copy import leave_empty_log
 
 log = logging.getLogger("pairvol.array")
 
-Statement = TypeVar("Statement")
-SqlStatement: TypeAlias = tuple[str, tuple[object, ...]]
+type SqlStatement = tuple[str, tuple[object, ...]]
 """SQL, and the values of its parameters."""
 
 _MAX_WRITES = 64
@@ -55,13 +54,13 @@ def describe_unusable(path: Path | None, error: Exception) -> UserError:
 
 
 @dataclass(slots=True)
-class _Write(Generic[Statement]):
+class _Write[Statement]:
     statements: Sequence[Statement]
     is_done: bool = False
     error: Exception | None = None
 
 
-class GroupCommit(Generic[Statement]):
+class GroupCommit[Statement]:
     """Merges queued writes, in order. ``commit`` executes statements in one durable transaction, and blocks."""
 
     def __init__(self, commit: Callable[[Sequence[Statement]], None]) -> None:

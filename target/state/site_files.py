@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from storage_model.errors import UserError, fix_for_file
 from storage_model.formats import Stored, decode_json, encode_json
@@ -24,8 +23,6 @@ LUN_HISTORY_FILE = "luns.json"
 SETTINGS_FILE = "settings.toml"
 """The hand-written configuration of an array that starts without ``--config`` and ``--volume``."""
 _FILE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:-]{0,240}")
-
-_StoredT = TypeVar("_StoredT", bound=Stored)
 
 
 class SiteFiles:
@@ -54,7 +51,7 @@ class SiteFiles:
     def save_catalog(self, version: CatalogVersion) -> None:
         self.write_secret(CATALOG_FILE, version.encode().encode())
 
-    def load(self, kind: type[_StoredT], name: str, fix: str) -> _StoredT:
+    def load[StoredT: Stored](self, kind: type[StoredT], name: str, fix: str) -> StoredT:
         """Return the record in the secret file ``name``, or an empty one. ``fix`` is the advice for a damaged file."""
         try:
             return kind.decode(self.read_secret(name) or "{}")
@@ -73,7 +70,7 @@ class SiteFiles:
         path = self.state_dir / name
         try:
             return path.read_bytes() if self._conversion is None else self._conversion.read(name)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except OSError as error:
             raise UserError(f"{path}: {error.strerror}", fix=fix_for_file(error)) from None

@@ -36,7 +36,7 @@ class TargetName(Stored, frozen=True):
     def allows(self, disks: Mapping[int, str]) -> bool:
         return all(self.disks.get(lun, disk) == disk for lun, disk in disks.items())
 
-    def with_disks(self, disks: Mapping[int, str]) -> "TargetName":
+    def with_disks(self, disks: Mapping[int, str]) -> TargetName:
         added = {lun: disk if self.allows({lun: disk}) else _SEVERAL_DISKS for lun, disk in disks.items()}
         return TargetName(self.iqn, self.disks | added)
 

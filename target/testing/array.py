@@ -131,7 +131,7 @@ class IscsiArray:
         """The directory for ``pairvol -a``, or None if the array keeps its state in memory."""
         return self.array.storage.state_dir
 
-    def pairvol(self, *arguments: str, check: bool = True) -> "subprocess.CompletedProcess[str]":
+    def pairvol(self, *arguments: str, check: bool = True) -> subprocess.CompletedProcess[str]:
         """Run the ``pairvol`` command on this array, as in ``pairvol("health")``, and capture its output as text.
 
         With ``check``, an exit status other than 0 raises UserError with that output. Commands that change the
@@ -160,11 +160,11 @@ class IscsiArray:
         return self.array.config.iqn
 
     @property
-    def ports(self) -> list["Port"]:
+    def ports(self) -> list[Port]:
         """The target ports, in order of their numbers."""
         return [self.port(number) for number in self.array.server.port_groups.numbers]
 
-    def port(self, number: "int | Port") -> "Port":
+    def port(self, number: int | Port) -> Port:
         """Return a target port. The ports of :func:`start_array` are numbered from 1.
 
         Raises UserError if the array has no such port.
@@ -178,7 +178,7 @@ class IscsiArray:
         lun: int = 0,
         host: str = "host-a",
         *,
-        port: "int | Port | None" = None,
+        port: int | Port | None = None,
         chap: Sequence[str] | None = None,
         digests: bool = False,
         clear_unit_attention: bool = True,
@@ -322,12 +322,12 @@ class IscsiArray:
         """
         self.thread.run(self._testbed.volumes.resize(lun, str(size)))
 
-    def volume(self, lun: int = 0) -> "VolumeData":
+    def volume(self, lun: int = 0) -> VolumeData:
         """Return direct access to the data of the volume at ``lun``. Raises UserError if there is none."""
         wwid = self.thread.call(lambda: find_unit(self._testbed.array, lun).identity.linux_wwid)
         return VolumeData(self, lun, wwid)
 
-    def add_volume(self, volume: str, *, lun: int | None = None) -> "VolumeData":
+    def add_volume(self, volume: str, *, lun: int | None = None) -> VolumeData:
         """Add a volume such as ``"1G,block=4096"`` at ``lun``, by default the lowest free one.
 
         Sessions get the unit attention 6/3F/0E. A host that has used an earlier volume at that LUN can use this one.
@@ -376,14 +376,14 @@ class IscsiArray:
         """
         return Recording(self.thread, self._testbed)
 
-    def snapshot(self) -> "Snapshot":
+    def snapshot(self) -> Snapshot:
         """Take a snapshot of all volumes at one instant. It has every completed write, whether flushed or not.
 
         Raises UserError if a volume is replicated or has too many snapshots, and VolumeError if a store fails.
         """
         return Snapshot(self, self.thread.run(self._testbed.take_snapshot()))
 
-    def restore(self, snapshot: "Snapshot") -> None:
+    def restore(self, snapshot: Snapshot) -> None:
         """Like :meth:`restart`, but the volumes return with the data of ``snapshot``. All snapshots remain.
 
         Raises UserError if the snapshot is deleted, invalid or of another array, and VolumeError if a store fails.
@@ -484,7 +484,7 @@ class Port:
         """Set the ALUA state for ``lun``, or for all LUNs. Sessions get the unit attention 6/2A/06 there."""
         self._thread.call(partial(self._testbed.portal.set_alua, self.number, str(state), lun))
 
-    def redirect(self, to: "Port | IscsiArray | str | None") -> None:
+    def redirect(self, to: Port | IscsiArray | str | None) -> None:
         """Redirect logins to a port, an array or a ``host:port``, and ask the sessions to log out. None ends that.
 
         Another array then also accepts logins for this array's target name.

@@ -43,7 +43,7 @@ class Recording(AbstractContextManager["WriteLog"]):
     def __init__(self, thread: LoopThread, testbed: Testbed) -> None:
         self._block = _recording_writes(thread, testbed)
 
-    def __enter__(self) -> "WriteLog":
+    def __enter__(self) -> WriteLog:
         return self._block.__enter__()
 
     def __exit__(self, *details: Any) -> bool | None:
@@ -58,7 +58,7 @@ class Recording(AbstractContextManager["WriteLog"]):
 
 
 @contextmanager
-def _recording_writes(thread: LoopThread, testbed: Testbed) -> Iterator["WriteLog"]:
+def _recording_writes(thread: LoopThread, testbed: Testbed) -> Iterator[WriteLog]:
     """Record the array of ``testbed`` during the block. Raises UserError, or VolumeError if a store fails."""
     try:
         recorder = thread.run(testbed.start_recording())
@@ -100,7 +100,7 @@ class WriteLog:
             raise UserError("the recording has ended", fix="call mark() within the block of record_writes()")
         self._thread.call(partial(self._recorder.mark, value))
 
-    def crash_states(self, limit: int | None = None) -> Iterator["CrashState"]:
+    def crash_states(self, limit: int | None = None) -> Iterator[CrashState]:
         """Return the distinct states in the order of time, or at most ``limit`` from all parts of the workload.
 
         Raises UserError during the recording, if that has missed a change, or if the workload has written nothing.
@@ -116,7 +116,7 @@ class WriteLog:
             )
         return self._yield_states(limit)
 
-    def _yield_states(self, limit: int | None) -> Iterator["CrashState"]:
+    def _yield_states(self, limit: int | None) -> Iterator[CrashState]:
         for number, cut in enumerate(self._model.list_cuts(limit), 1):
             CrashState.in_use = state = CrashState(self, number, cut)
             yield state
@@ -154,7 +154,7 @@ class CrashState:
     ``start_array(state)`` serves it. A ``lun`` is the lowest one by default, and an unknown one raises UserError.
     """
 
-    in_use: ClassVar["CrashState | None"] = None
+    in_use: ClassVar[CrashState | None] = None
     """The state that a test has last received or used, for the message of its failure. None after a complete loop."""
 
     def __init__(self, log: WriteLog, number: int, cut: Cut) -> None:

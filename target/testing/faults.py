@@ -5,7 +5,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from functools import partial
-from typing import Protocol, Self, TypeAlias
+from typing import Protocol, Self
 
 from storage_model.errors import UserError
 from storage_model.process.loop_thread import LoopThread
@@ -16,7 +16,7 @@ class _Port(Protocol):
     number: int
 
 
-Option: TypeAlias = str | float | Enum | Sequence[str | int] | _Port | None
+type Option = str | float | Enum | Sequence[str | int] | _Port | None
 """The value of a fault option. None omits the option."""
 
 

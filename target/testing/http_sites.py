@@ -6,7 +6,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar, cast
+from typing import cast
 
 from aiohttp import web
 
@@ -16,7 +16,6 @@ from target.emulator.faults.syntax import parse_seconds
 from target.testing.site import Site
 from target.testing.sites import WAIT_SECONDS, ActiveActivePair, ArrayPair
 
-_T = TypeVar("_T")
 _POLL_SECONDS = 0.01
 _FOR_UNPAIRED_ARRAYS = ("/power-cut", "/snapshots")
 
@@ -69,7 +68,7 @@ class SiteResources:
                 routes.append(web.route(route.method, prefix + route.path.rstrip("/"), handler))
         return routes
 
-    async def _call(self, method: Callable[[], _T]) -> _T:
+    async def _call[T](self, method: Callable[[], T]) -> T:
         return await asyncio.wrap_future(self._thread.submit(method))
 
     async def _describe(self, request: web.Request) -> web.Response:

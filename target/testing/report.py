@@ -73,7 +73,7 @@ class Report(logging.Handler):
         self._exit_stack.close()
         super().close()
 
-    def watch(self, *arrays: "IscsiArray") -> None:
+    def watch(self, *arrays: IscsiArray) -> None:
         """Also report the requests that these arrays receive. The fixtures do that for their own."""
         self.watch_testbeds(array._testbed for array in arrays)
 

@@ -12,11 +12,12 @@ from initiator_shim.config import DEFAULT_DEADLINE_SECONDS, ShimConfig, TraceLev
 from initiator_shim.device import Device
 from initiator_shim.service import serve_shim
 from storage_model.errors import UserError
+from storage_model.formats import Request
 from storage_model.options.address import Address, split_address
 from storage_model.options.token import ShimToken
 from storage_model.protocol.pair_status import PairStatus
 from target.api.client import ApiClient
-from target.api.command import CommandSpec, RequestT, ResultT
+from target.api.command import CommandSpec
 from target.api.commands.hosts import HOST_ADD, HostAddRequest
 from target.array.peer import Peer
 from target.assembly.config_source import ConfigSource
@@ -212,7 +213,9 @@ class Site(IscsiArray):
         self._exit_stack.enter_context(publishing(split_address(urls[0].split("/")[2]), self))
         return urls
 
-    def submit(self, command: CommandSpec[RequestT, ResultT], request: RequestT) -> Future[ResultT]:
+    def submit[RequestT: Request, ResultT](
+        self, command: CommandSpec[RequestT, ResultT], request: RequestT
+    ) -> Future[ResultT]:
         """Start a management command on the admin socket, without the process that :meth:`pairvol` needs.
 
         Raises UserError if the array is not running. The future raises the error of the command.

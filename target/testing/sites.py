@@ -13,7 +13,7 @@ from functools import partial
 from inspect import getfullargspec
 from ipaddress import ip_network
 from pathlib import Path
-from typing import Literal, Never, TypedDict, TypeVar, Unpack
+from typing import Literal, Never, TypedDict, Unpack
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address, parse_address
@@ -35,8 +35,6 @@ from target.replication.replica import quorum_state
 from target.testing.array import explain_unknown_argument
 from target.testing.network import Link, Uplink, Witness, reserve_port
 from target.testing.site import REMOTE_SOURCE, Site
-
-_T = TypeVar("_T")
 
 SITE_NAMES = ("a", "b")
 WAIT_SECONDS = 20.0
@@ -131,7 +129,7 @@ class TwoSites(ABC):
         """The :class:`Witness`. Raises UserError if the sites have none."""
         return self._require_witness()
 
-    def wait_until(self, condition: Callable[[], _T], timeout: float = WAIT_SECONDS, *, what: str = "") -> _T:
+    def wait_until[T](self, condition: Callable[[], T], timeout: float = WAIT_SECONDS, *, what: str = "") -> T:
         """Poll until ``condition`` returns a true value, and return that.
 
         Raises TimeoutError after ``timeout`` seconds. ``what`` names the condition in its message.

@@ -2,7 +2,6 @@
 
 from enum import IntEnum
 from struct import Struct
-from typing import TypeAlias
 
 ACL_XATTR = "system.posix_acl_access"
 READ = 4
@@ -23,7 +22,7 @@ class _Tag(IntEnum):
     OTHER = 0x20
 
 
-_Entries: TypeAlias = dict[tuple[int, int], int]
+type _Entries = dict[tuple[int, int], int]
 _MASKED_TAGS = _Tag.USER, _Tag.OWNING_GROUP, _Tag.GROUP
 
 

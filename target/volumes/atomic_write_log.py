@@ -16,7 +16,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from struct import Struct
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 from zlib import crc32
 
 from storage_model.errors import UserError, fix_for_file
@@ -28,8 +28,6 @@ from target.volumes.allocation import allocate_missing
 from target.volumes.companion_files import ATOMIC_LOG_SUFFIX, SIDE_DIRECTORY_SUFFIX
 from target.volumes.file_system import evicting_on_error, write_durably
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
-
-_T = TypeVar("_T")
 
 _MAGIC = b"PVATOMIC"
 _HEADER = Struct(">8sQII")  # magic, volume offset, data length, CRC-32 of offset, length and data
@@ -158,7 +156,7 @@ class MirroredWriteLog:
             await volume.write(*record, fua=True)
         await self._run(self._delete)
 
-    async def _run(self, work: Callable[[], _T]) -> _T:
+    async def _run[T](self, work: Callable[[], T]) -> T:
         try:
             return await access_store(self._path, work, CHANGE_TIMEOUT_SECONDS)
         except (OSError, UserError) as error:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from threading import get_ident
 from time import monotonic
-from typing import Final, TypeVar
+from typing import Final
 
 from storage_model.volume import Buffer, MediumFailure, SpaceExhausted, VolumeError
 from target.volumes.file_system import write_durably
@@ -18,8 +18,6 @@ _MAX_FOLIO_BYTES: Final = 256 << 10
 On ext4, each later write to a folio visits all of its blocks (``findings/ext4-small-write-to-large-folio.sh``).
 """
 _NO_SPACE_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
-
-_T = TypeVar("_T")
 
 
 class BlockingIo:
@@ -91,7 +89,7 @@ class BlockingIo:
                 self._file.note_change(offset_bytes, len(data))
         self._file.io_counters.writes.add(1, 0, started)
 
-    def retry_if_full(self, write: Callable[..., _T], *arguments: object) -> _T:
+    def retry_if_full[T](self, write: Callable[..., T], *arguments: object) -> T:
         """Call ``write``, which raises OSError, and once more if freeing space may help."""
         try:
             return write(*arguments)

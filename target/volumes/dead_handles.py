@@ -87,7 +87,7 @@ class FileHandle:
                 _replace_with_placeholder(self._descriptor)
                 self._errors.close()
 
-    def take(self, successor: "FileHandle") -> None:
+    def take(self, successor: FileHandle) -> None:
         """After :meth:`release_now`, continue on the file of ``successor``, with its lock."""
         self._lose_unflushed_writes()  # those that were in flight at the death
         with self._lock:

@@ -41,7 +41,7 @@ class BlockCipher:
 
         aes = algorithms.AES(key)
 
-        def cipher(block: int) -> "Cipher[modes.XTS]":
+        def cipher(block: int) -> Cipher[modes.XTS]:
             return Cipher(aes, modes.XTS(block.to_bytes(16, "little")))
 
         self._cipher = cipher
@@ -74,7 +74,7 @@ class KeyFile:
         self.key = key
 
     @classmethod
-    def open(cls, volume: Path) -> "KeyFile":
+    def open(cls, volume: Path) -> KeyFile:
         """Load the key of a volume file, or generate one if the file is missing or empty. Blocks; raises UserError."""
         path = key_path(volume)
         try:

@@ -43,11 +43,11 @@ class FileRescue:
             self._rescuer = self._make_rescuer()
             self._tasks.add(asyncio.create_task(self._follow(self._rescuer)))
 
-    def _make_rescuer(self) -> "_Rescuer":
+    def _make_rescuer(self) -> _Rescuer:
         directories = filter(None, (self._file.real_path.parent, self._state_dir))
         return _Rescuer(self._file, list(dict.fromkeys(directories)))
 
-    async def _follow(self, rescuer: "_Rescuer") -> None:
+    async def _follow(self, rescuer: _Rescuer) -> None:
         while True:
             is_current = False
             with suppress(StoreUnresponsive):

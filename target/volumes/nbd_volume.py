@@ -186,7 +186,7 @@ class NbdVolume(NetworkVolume):
         self.open_gate()
 
     @classmethod
-    async def open(cls, uri: str, block_length: int, serial: str, *, read_only: bool) -> "NbdVolume":
+    async def open(cls, uri: str, block_length: int, serial: str, *, read_only: bool) -> NbdVolume:
         """Connect to the export.
 
         NBD has no disk ID, so the volume ID hashes ``serial`` and ``uri``. Raises UserError.

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any, TypeAlias
+from typing import Any
 
 from storage_model.volume import Extent, InTransition, MediumFailure, SpaceExhausted, VolumeError
 from target.runtime.io_counters import OVERDUE_SECONDS, IoCounters, OperationCounters
@@ -23,7 +23,7 @@ log = logging.getLogger("pairvol.array")
 REQUEST_TIMEOUT_SECONDS = 20.0
 """The request timeout. It is below the 30 s after which Linux starts SCSI error recovery."""
 
-DoneCallback: TypeAlias = Callable[[Any], None]
+type DoneCallback = Callable[[Any], None]
 """A callback that receives a request's result or VolumeError. It is called once, on the event loop."""
 
 

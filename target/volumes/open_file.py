@@ -61,7 +61,7 @@ class OpenFile:
         if (on_changed := self.on_changed) is not None:
             on_changed(offset_bytes, length_bytes)
 
-    def adopt_identity(self, successor: "OpenFile") -> None:
+    def adopt_identity(self, successor: OpenFile) -> None:
         """Describe the file of ``successor``, to which the descriptor now refers."""
         self.real_path = successor.real_path
         self.inode = successor.inode

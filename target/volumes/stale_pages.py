@@ -14,13 +14,10 @@ part that is still cached afterwards stays recorded, and the next I/O tries agai
 from collections.abc import Callable, Hashable, Iterable
 from contextlib import suppress
 from threading import Lock, RLock
-from typing import TypeVar
 
 from target.volumes.file_system import LARGEST_FOLIO_BYTES, PageCache, round_to_folios
 from target.volumes.unflushed_writes import Range, merge_ranges
 from target.volumes.write_back_errors import WriteBackErrors
-
-_T = TypeVar("_T")
 
 
 class StalePages:
@@ -47,7 +44,7 @@ class StalePages:
         end = offset_bytes + length_bytes
         return any(start < end and offset_bytes < start + length for start, length in self.ranges)
 
-    def evict_and_run(self, work: Callable[[], _T]) -> _T:
+    def evict_and_run[T](self, work: Callable[[], T]) -> T:
         """Evict the stale pages, and then return the result of the I/O ``work``. Blocks."""
         with self._eviction_lock:
             self.evict()

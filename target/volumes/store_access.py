@@ -18,7 +18,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from time import monotonic
-from typing import TypeVar
 
 from storage_model.errors import UserError
 
@@ -26,8 +25,6 @@ QUERY_TIMEOUT_SECONDS = 3.0
 CHANGE_TIMEOUT_SECONDS = 30.0
 """The deadline for work that syncs or frees data, which takes long on a busy disk."""
 MAX_THREADS = 256
-
-_T = TypeVar("_T")
 
 
 class StoreUnresponsive(UserError):
@@ -51,13 +48,13 @@ class _Call:
 _calls: set[_Call] = set()
 
 
-async def access_store(
+async def access_store[T](
     path: Path,
-    work: Callable[[], _T],
+    work: Callable[[], T],
     timeout_seconds: float | None = QUERY_TIMEOUT_SECONDS,
     *,
-    discard: Callable[[_T], object] = lambda result: None,
-) -> _T:
+    discard: Callable[[T], object] = lambda result: None,
+) -> T:
     """Run ``work``, which uses the file system of ``path``, in a thread. Return its result or raise its exception.
 
     Raises StoreUnresponsive after ``timeout_seconds``. None is for work whose duration depends on the amount of data.
@@ -70,7 +67,7 @@ async def access_store(
     # Fail at once if an earlier call for this place is overdue, because another thread would hang too.
     if not any(each.blocks(path) for each in running):
         call = _Call(path, math.inf if timeout_seconds is None else monotonic() + timeout_seconds)
-        outcome: Future[_T] = Future()
+        outcome: Future[T] = Future()
         result = asyncio.wrap_future(outcome)
         _calls.add(call)
         try:
@@ -90,7 +87,7 @@ async def access_store(
     raise StoreUnresponsive(f"{path}: its disk does not respond", fix="check the disk or the server of its mount")
 
 
-def _run(call: _Call, work: Callable[[], _T], outcome: Future[_T], discard: Callable[[_T], object]) -> None:
+def _run[T](call: _Call, work: Callable[[], T], outcome: Future[T], discard: Callable[[T], object]) -> None:
     """Run ``work`` in the thread of ``call``. Its result goes to ``outcome``, or to ``discard`` if nobody waits."""
     try:
         try:

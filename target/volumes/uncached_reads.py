@@ -120,7 +120,7 @@ class UncachedReads:
             reading.set_exception(MediumFailure("the volume is closed"))
         reading.add_done_callback(partial(self._on_read, batch, index))
 
-    def _on_read(self, batch: _Batch, index: int, reading: "asyncio.Future[Buffer]") -> None:
+    def _on_read(self, batch: _Batch, index: int, reading: asyncio.Future[Buffer]) -> None:
         error = reading.exception()
         if batch.has_timed_out:
             self._timed_out_count -= 1

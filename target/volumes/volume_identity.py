@@ -175,7 +175,7 @@ def read_stamp(file: int | Path) -> int | None:
     """Return the stamp of a file (``target.state.closed_volumes``), or None if it has none. Blocks."""
     try:
         return int(os.getxattr(file, STAMP_XATTR))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 
@@ -195,7 +195,7 @@ def read_samples_version(path: Path) -> int:
     """Return the version of the last content samples of a file, or 0 if it is unknown. Blocks."""
     try:
         return int(os.getxattr(path, SAMPLES_XATTR))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 

@@ -11,7 +11,7 @@ import os
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 _SYNC_FILE_RANGE_WAIT_BEFORE: Final = 1
 _SYNC_FILE_RANGE_WRITE_AND_WAIT: Final = 7
@@ -22,8 +22,6 @@ _NO_WRITEBACK_ERRNOS: Final = (errno.EBADF, errno.EINVAL, errno.ESPIPE, errno.EN
 """The errors with which sync_file_range(2) fails before it has written or reported anything."""
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _LIBC.sync_file_range.argtypes = (ctypes.c_int, ctypes.c_longlong, ctypes.c_longlong, ctypes.c_uint)
-
-_T = TypeVar("_T")
 
 
 class WriteBackErrors:
@@ -45,7 +43,7 @@ class WriteBackErrors:
         """
         return self._probe_descriptor >= 0
 
-    def run_and_check(self, work: Callable[[], _T], *losses: type[Exception]) -> _T:
+    def run_and_check[T](self, work: Callable[[], T], *losses: type[Exception]) -> T:
         """Run ``work``, a flush or durable write, then poll for writeback errors. Return the result of ``work``.
 
         The data is durable if ``work`` does not raise and :attr:`count` is unchanged. If ``work`` raises one of the
@@ -78,7 +76,7 @@ class WriteBackErrors:
             if self._probe_descriptor < 0:
                 self._probe_descriptor = os.open(f"/proc/self/fd/{self._descriptor}", os.O_RDONLY | os.O_CLOEXEC)
 
-    def swap_probes(self, other: "WriteBackErrors") -> None:
+    def swap_probes(self, other: WriteBackErrors) -> None:
         """Exchange the probes, after the descriptor has been switched to the file of ``other``, which is idle."""
         with self._lock:
             self._probe_descriptor, other._probe_descriptor = other._probe_descriptor, self._probe_descriptor

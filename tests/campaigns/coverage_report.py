@@ -10,10 +10,10 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 LISTED_BLOCKS = 30
-Files: TypeAlias = Mapping[str, Mapping[str, Any]]
+type Files = Mapping[str, Mapping[str, Any]]
 """The key ``files`` of the report: the measurements of each file, by its relative path."""
 
 

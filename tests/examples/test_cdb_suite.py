@@ -6,7 +6,6 @@ settings that it changes. The others control pairvol's array.
 
 import asyncio
 from collections.abc import Callable
-from typing import TypeAlias
 
 import pytest
 
@@ -29,7 +28,7 @@ from pairvol.testing import (
     VpdPage,
 )
 
-Connect: TypeAlias = Callable[[str], Device]
+type Connect = Callable[[str], Device]
 
 KEY1 = 111
 KEY2 = 222

@@ -146,7 +146,7 @@ async def _task_management_that_waits(array: GatedArray, initiator: RawInitiator
     assert await responses_so_far(initiator) == []
 
 
-State = Callable[[GatedArray, RawInitiator], Awaitable[None]]
+type State = Callable[[GatedArray, RawInitiator], Awaitable[None]]
 STATES: dict[str, State] = {
     "mid R2T": _mid_r2t,
     "mid unsolicited data": _mid_unsolicited,

@@ -38,7 +38,7 @@ from tests.support.raw_initiator import RawInitiator
 INITIATORS = 3
 STEPS = 60
 FUNCTIONS = [function for function in TaskFunction if function is not TaskFunction.TARGET_COLD_RESET]
-Action = Callable[[GatedArray, RawInitiator, random.Random], None]
+type Action = Callable[[GatedArray, RawInitiator, random.Random], None]
 
 
 def _write(array: GatedArray, initiator: RawInitiator, rng: random.Random) -> None:

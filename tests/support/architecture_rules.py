@@ -593,7 +593,7 @@ def folders_mirror_the_source(paths: Sequence[str]) -> Iterator[Violation]:
                 yield Violation(str(file), 1, "mirrors no source folder: name its folder after the code that it tests.")
 
 
-Rule = Callable[[SourceFile], Iterator[Violation]]
+type Rule = Callable[[SourceFile], Iterator[Violation]]
 
 PACKAGE_RULES: tuple[Rule, ...] = (
     storage_model_is_self_contained,

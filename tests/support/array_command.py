@@ -24,7 +24,7 @@ def _without_privileges() -> None:
 
 def run(
     *arguments: str, command: Sequence[str] = ("serve",), module: str = "target"
-) -> "subprocess.CompletedProcess[str]":
+) -> subprocess.CompletedProcess[str]:
     """Run ``pairvol COMMAND``, or another ``module``, and capture its output. Raises TimeoutError after 20 s."""
     command = [sys.executable, "-m", module, *command, *arguments]
     with ThreadPoolExecutor(1) as thread:  # this thread may already run an event loop

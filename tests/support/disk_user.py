@@ -27,7 +27,7 @@ STANDBY = (2, 0x040B)
 TRY_AGAIN = (2, 0x040A)
 NO_MEDIUM = (2, 0x3A00)
 NO_SPACE = (7, 0x2707)
-Result = int | tuple[int, int]
+type Result = int | tuple[int, int]
 """Result of a command: a SCSI status, or a sense key and ASC/ASCQ."""
 SECONDS = 60.0
 

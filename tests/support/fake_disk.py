@@ -4,13 +4,12 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 from storage_model.volume import Buffer, FileRange, MediumFailure, Writes
 from target.volumes.memory_volume import MemoryVolume
 
-T = TypeVar("T")
-Operation = Literal["read", "write", "flush", "unmap"]
+type Operation = Literal["read", "write", "flush", "unmap"]
 SECTOR_BYTES = 4096
 
 
@@ -74,7 +73,7 @@ class FakeDisk(MemoryVolume):
         """Stall the next ``times`` calls until ``release``. A held read already has its data; others have no effect."""
         self._holds[operation] = times
 
-    def held(self, operation: Operation) -> "list[asyncio.Future[None]]":
+    def held(self, operation: Operation) -> list[asyncio.Future[None]]:
         """Return a future for each stalled call, oldest first. Its result resumes the call, its exception fails it."""
         return [future for each, future in self._held if each == operation and not future.done()]
 
@@ -249,7 +248,7 @@ class FakeDisk(MemoryVolume):
         )
 
 
-def _run(coroutine: Coroutine[Any, Any, T]) -> T:
+def _run[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Return the result of a method of ``MemoryVolume``, none of which suspends."""
     try:
         coroutine.send(None)

@@ -35,7 +35,7 @@ class Devices(NamedTuple):
     map: Path
 
     @classmethod
-    def of(cls, lun: int) -> "Devices":
+    def of(cls, lun: int) -> Devices:
         near, far = (LinuxDisk(Path(f"/dev/{session}-{lun}")) for session in ("near", "far"))
         return cls(near, far, Path(f"/dev/mapper/map-{lun}"))
 

@@ -3,20 +3,18 @@
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from target.runtime.loop_handoff import HandoffLoop
 
-T = TypeVar("T")
 
-
-def call_blocking(loop: HandoffLoop, work: Callable[..., T], *arguments: Any) -> T:
+def call_blocking[T](loop: HandoffLoop, work: Callable[..., T], *arguments: Any) -> T:
     """Call ``work`` as a monitored blocking call, as a volume does, so that the loop can be handed off."""
     with loop.handoff.watch_call(object()):
         return work(*arguments)
 
 
-def run(main: Callable[[HandoffLoop], Coroutine[Any, Any, T]]) -> T:
+def run[T](main: Callable[[HandoffLoop], Coroutine[Any, Any, T]]) -> T:
     with asyncio.Runner(loop_factory=HandoffLoop) as runner:
         loop = runner.get_loop()
         assert isinstance(loop, HandoffLoop)

@@ -7,7 +7,7 @@ and the witness and the peer's greeting are polled. Therefore, pass all conditio
 import re
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from target.api.health_report import Health, Kind, Level
 from target.testing.harness.processes import ProcessResult
@@ -18,9 +18,8 @@ from tests.support.management import manage
 _TIMEOUT_SECONDS = 60.0
 _POLL_SECONDS = 0.1
 
-Report = TypeVar("Report")
-Condition = Callable[[Health], object]
-CommandResult = ProcessResult | tuple[int, str]
+type Condition = Callable[[Health], object]
+type CommandResult = ProcessResult | tuple[int, str]
 
 
 class Site(Protocol):
@@ -61,7 +60,7 @@ async def wait_for_output(
     await _wait_for_report(run, is_expected, describe, f"an output with {patterns}", within)
 
 
-async def _wait_for_report(
+async def _wait_for_report[Report](
     fetch: Callable[[], Awaitable[Report]],
     is_expected: Callable[[Report], bool],
     describe: Callable[[Report], str],

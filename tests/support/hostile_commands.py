@@ -16,7 +16,7 @@ _BLOCK = b"\x88" * 512
 _WRITE_PROTECTED_PAGE = bytearray(next(each.default for each in MODE_PAGES if each.page == ModePage.CONTROL))
 _WRITE_PROTECTED_PAGE[CONTROL_SWP[0]] |= CONTROL_SWP[1]
 
-Command = tuple[bytes, bytes]
+type Command = tuple[bytes, bytes]
 """A CDB and its Data-Out."""
 
 _BY_NAME: dict[str, list[tuple[str, bytes]]] = {

@@ -15,7 +15,7 @@ LOOP_BYTES = 8 << 20
 _FS_IOC_SHUTDOWN = 0x8004587D
 _NO_LOG_FLUSH = struct.pack("I", 2)
 
-AttachLoop = Callable[..., Path]
+type AttachLoop = Callable[..., Path]
 """Function that attaches another loop device to the same file; its arguments are passed to losetup."""
 PAGE = bytes(4096)
 
@@ -41,7 +41,7 @@ def loop_devices(losetup: str, file: Path) -> Iterator[AttachLoop]:
             subprocess.run([losetup, "--detach", device], check=True)
 
 
-MakeDevice = Callable[..., Path]
+type MakeDevice = Callable[..., Path]
 """Function that returns a new loop device; see :func:`memory_devices`."""
 
 

@@ -100,5 +100,5 @@ class PortalClient:
         try:
             while True:
                 await self.receive()
-        except (EOFError, ConnectionResetError):
+        except EOFError, ConnectionResetError:
             return True

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from storage_model.standards.iscsi_pdu import LoginRequestPdu, LoginResponsePdu, Pdu, ScsiCommandPdu, Stage, decode_pdu
 from storage_model.standards.iscsi_stream import EncodablePdu, PduStream, encode_pdu
@@ -13,8 +13,6 @@ from storage_model.standards.iscsi_text import format_text, parse_text
 ANSWER_SECONDS = 5.0
 RUDE = "iqn.2026-11.org.example:rude"
 ISID = bytes.fromhex("80cafe000001")
-
-P = TypeVar("P")
 
 
 class RawInitiator:
@@ -97,7 +95,7 @@ class RawInitiator:
                 self._received += [decode_pdu(raw) for raw in self._stream.receive_data(data)]
         return self._received.pop(0)
 
-    async def expect(self, kind: type[P]) -> P:
+    async def expect[P](self, kind: type[P]) -> P:
         """Return the next PDU and assert that it is of type ``kind``."""
         pdu = await self.receive()
         assert isinstance(pdu, kind), pdu

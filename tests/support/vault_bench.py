@@ -68,7 +68,7 @@ async def count_used(vault: Vault, name: str) -> tuple[int, int]:
 class VaultBench:
     """The ``vault`` in ``files``, which keeps 100 points of different seconds, and its ``source``."""
 
-    async def start(self, seed: int = 0) -> "VaultBench":
+    async def start(self, seed: int = 0) -> VaultBench:
         self.source = Bench()
         await self.source.start()
         await self.source.volume.write(0, block(1))

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
 from target.backup.vault.files import Place
@@ -10,8 +9,6 @@ from tests.support.fake_disk import FakeDisk
 from tests.support.snapshot_storage import Power
 
 _BLOCK_BYTES = 4096
-
-_T = TypeVar("_T")
 
 
 @dataclass(eq=False)
@@ -165,6 +162,6 @@ class FakeVaultFiles:
     async def measure(self, directory: str) -> int:
         return sum(len(file.data) for path, file in self._names.items() if path.startswith(f"{directory}/"))
 
-    async def compute(self, work: Callable[[], _T]) -> _T:
+    async def compute[T](self, work: Callable[[], T]) -> T:
         await self._power.step()
         return work()

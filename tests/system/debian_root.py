@@ -26,7 +26,7 @@ _PIP_FILES = ("/etc/xdg/pip/pip.conf", "/etc/pip.conf", "~/.pip/pip.conf", "~/.c
 _PIP_NETWORK_KEYS = ("index-url", "proxy", "trusted-host", "timeout", "default-timeout", "retries", "cert")
 """Other keys, such as ``constraint`` and ``find-links``, can name files that only the host has."""
 
-Progress = Callable[[str], None]
+type Progress = Callable[[str], None]
 
 
 def debian_root(

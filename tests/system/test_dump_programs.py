@@ -16,7 +16,7 @@ SERIALS = [(b"123456789012" + b"ab cd 12 |# 3456" * 20)[:length] for length in (
 PAGES = [vpd_page(0x80, serial) + vpd_page(0xB1, bytes(60)) for serial in SERIALS]
 HEX_OPTIONS = ("-H", "-HH", "-HHH", "-HHHH")
 
-Dump = Callable[[str, bytes], str]
+type Dump = Callable[[str, bytes], str]
 
 
 @pytest.fixture

@@ -78,7 +78,7 @@ class FrozenVersion:
     path: Path
 
     @classmethod
-    def of(cls, release: str) -> "FrozenVersion":
+    def of(cls, release: str) -> FrozenVersion:
         return cls(VERSIONS_DIRECTORY / release)
 
     def __str__(self) -> str:

@@ -13,8 +13,8 @@ from target.api.commands.hosts import WwidChanges
 from target.api.health_report import VolumeHealth
 from target.api.site_facts import QuorumHost
 
-VerifyPhase = Literal["running", "ended", "aborted"]
-WaitState = Literal["in-sync", "protected", "copying", "split", "suspended", "armed"]
+type VerifyPhase = Literal["running", "ended", "aborted"]
+type WaitState = Literal["in-sync", "protected", "copying", "split", "suspended", "armed"]
 
 
 class UsageRequest(Request, frozen=True):
@@ -57,7 +57,7 @@ class PairUsage(Message, frozen=True):
     local: dict[str, ReplicaUsage]
     peer: dict[str, ReplicaUsage]
 
-    def find_wwid_changes(self, before: "PairUsage", statuses: Iterable[PairStatus]) -> WwidChanges:
+    def find_wwid_changes(self, before: PairUsage, statuses: Iterable[PairStatus]) -> WwidChanges:
         """Return the WWIDs of the pairs ``statuses`` that have changed since ``before``, at either site."""
         old_wwids = {}
         wwids = {}

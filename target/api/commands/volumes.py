@@ -83,7 +83,7 @@ class VolumeSummary(Message, frozen=True, kw_only=True):
     tuning: Tuning = NO_TUNING
 
     @staticmethod
-    def of(name: str, wwid: str, settings: VolumeSettings) -> "VolumeSummary":
+    def of(name: str, wwid: str, settings: VolumeSettings) -> VolumeSummary:
         """Return ``settings`` in the form of the API, which has two other keys, and None for one that does not apply.
 
         The settings are passed whole, so that this class cannot lack one.

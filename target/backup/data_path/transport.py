@@ -17,11 +17,12 @@ import ssl
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from math import inf
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from msgspec import Raw, msgpack
 
 from storage_model.errors import UserError
+from storage_model.formats import Request
 from storage_model.options.address import Address
 from storage_model.options.token import VaultToken
 from storage_model.pair.dirty_bitmap import REGION_BYTES
@@ -30,7 +31,7 @@ from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimit
 from storage_model.quoting import quote
 from storage_model.snapshot import BATCH_REGIONS
 from storage_model.volume import VolumeError
-from target.api.command import CommandSpec, RequestT, ResultT
+from target.api.command import CommandSpec
 from target.api.commands.events import make_printable
 from target.api.protocol import Failure
 from target.backup.model.protocol import HASH, LIST, READ, SCAN, VERIFY, WRITE, Done, VaultAccess
@@ -56,8 +57,6 @@ _MAX_REPLY_BYTES = 256 << 20
 _LENGTH_BYTES = 4
 _REPEATABLE = (SCAN, HASH, READ, WRITE, VERIFY)
 _TOKEN_FIX = "pairvol backup vault prints the current token there"  # noqa: S105 - advice
-
-_T = TypeVar("_T")
 
 
 class _Connection:
@@ -90,7 +89,7 @@ class _Connection:
             if not (self.writer.is_closing() or self.writer.transport.get_write_buffer_size()):
                 self.writer.write(bytes(_LENGTH_BYTES))
 
-    async def receive(self, kind: type[_T], max_bytes: int, on_bytes: Callable[[], None] | None = None) -> _T:
+    async def receive[T](self, kind: type[T], max_bytes: int, on_bytes: Callable[[], None] | None = None) -> T:
         """Return the next frame. With ``on_bytes``, skip keepalives, and call it whenever anything arrives."""
         while not (length := int.from_bytes(await self._reader.readexactly(_LENGTH_BYTES))) and on_bytes:
             on_bytes()
@@ -108,7 +107,7 @@ class _Connection:
             length -= len(piece)
         return _decode(b"".join(pieces), kind)
 
-    async def call(self, request: object, kind: type[_T], on_bytes: Callable[[], None] | None = None) -> _T:
+    async def call[T](self, request: object, kind: type[T], on_bytes: Callable[[], None] | None = None) -> T:
         """Send a request, and return its result. Raises the vault's UserError. Any other error aborts the stream."""
         self._write(request)  # without a wait, so that the keepalives are read while a slow link sends it
         number = self._request_count
@@ -130,7 +129,7 @@ class _Connection:
         return _decode(result, kind)
 
 
-def _decode(data: bytes | Raw, kind: type[_T]) -> _T:
+def _decode[T](data: bytes | Raw, kind: type[T]) -> T:
     try:
         return msgpack.decode(data, type=kind)
     except RecursionError:
@@ -178,7 +177,9 @@ class VaultClient:
             if slot.connection is not None and not slot.requests:
                 slot.connection.abort()
 
-    async def call(self, spec: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
+    async def call[RequestT: Request, ResultT](
+        self, spec: CommandSpec[RequestT, ResultT], request: RequestT
+    ) -> ResultT:
         """Execute a request at the vault, and retry a repeatable one after a network error. Raises UserError.
 
         It times out if the vault sends nothing for ``SILENCE_TIMEOUT_SECONDS``, or else at its deadline. The connection
@@ -203,7 +204,7 @@ class VaultClient:
                 while True:
                     try:
                         return await self._attempt(spec, request, extend_timeout)
-                    except (OSError, EOFError):
+                    except OSError, EOFError:
                         self._close_idle()
                         if (delay := next(delays, None)) is None:
                             raise
@@ -217,7 +218,7 @@ class VaultClient:
                 " pairvol backup add",
             ) from None
 
-    async def _attempt(
+    async def _attempt[RequestT: Request, ResultT](
         self, spec: CommandSpec[RequestT, ResultT], request: RequestT, extend_timeout: Callable[[bool], None]
     ) -> ResultT:
         """Send a request once, on the least busy connection of its pool, which is opened if necessary."""

@@ -17,7 +17,7 @@ later points lack by accident. ``latest`` does not pass such an end (:func:`choo
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from msgspec import field
 
@@ -27,7 +27,7 @@ from storage_model.pair.restored_wwid import is_restored_wwid
 from target.backup.model.protocol import Provenance, RecoveryPoint, Sender
 
 _MAX_NAMED_CANDIDATES = 4
-WwidHistories: TypeAlias = Mapping[str, Collection[str]]
+type WwidHistories = Mapping[str, Collection[str]]
 """The WWIDs through which each local replica has kept its data (``storage_model.pair.wwid_history``), by volume."""
 
 
@@ -235,7 +235,7 @@ class _Branches(NamedTuple):
     contents: dict[str, str]
 
     @staticmethod
-    def of(point: RecoveryPoint) -> "_Branches":
+    def of(point: RecoveryPoint) -> _Branches:
         return _Branches(point.provenance, point.contents)
 
 

@@ -87,7 +87,7 @@ class Policy(Stored, frozen=True):
         announced = (self.shortest_seconds, *(each.every_seconds for each in since_retirement))
         return min(filter(None, announced), default=0)
 
-    def update(self, points: Sequence[RecoveryPoint]) -> "Policy":
+    def update(self, points: Sequence[RecoveryPoint]) -> Policy:
         """Return the policy with the facts that ``points`` show, and without its entries for deleted points.
 
         The facts are stored because the points that prove them will expire. They are the shortest interval, the time of
@@ -116,10 +116,10 @@ class Policy(Stored, frozen=True):
             began_at=self.began_at or (points[0].created_at if points else 0.0),
         )
 
-    def with_hold(self, point: RecoveryPoint) -> "Policy":
+    def with_hold(self, point: RecoveryPoint) -> Policy:
         return replace(self, held=self.held | {point.point})
 
-    def with_restore(self, restore_id: str, hold: RestoreHold) -> "Policy":
+    def with_restore(self, restore_id: str, hold: RestoreHold) -> Policy:
         """Add or renew the hold of a restore. Raises UserError if ``MAX_HOLDS`` others exist."""
         restores = self.without_restore(restore_id).restores
         if len(restores) >= MAX_HOLDS:
@@ -129,10 +129,10 @@ class Policy(Stored, frozen=True):
             )
         return replace(self, restores=restores | {restore_id: hold})
 
-    def without_restore(self, restore_id: str) -> "Policy":
+    def without_restore(self, restore_id: str) -> Policy:
         return replace(self, restores={key: each for key, each in self.restores.items() if key != restore_id})
 
-    def without_holds(self, point: RecoveryPoint, points: Sequence[RecoveryPoint]) -> "Policy":
+    def without_holds(self, point: RecoveryPoint, points: Sequence[RecoveryPoint]) -> Policy:
         """Release all holds on ``point``, which is one of ``points``. That also resolves its ends."""
         readable = _list_readable(points)
         ended = (each.branch for each in find_ends(readable) if readable[each.position].id == point.id)

@@ -5,7 +5,7 @@ Data is addressed in regions of 64 KiB. The last region of a volume is padded wi
 
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import Annotated, Protocol, TypeAlias
+from typing import Annotated, Protocol
 
 from msgspec import Meta, field
 from msgspec.structs import asdict
@@ -13,7 +13,7 @@ from msgspec.structs import asdict
 from storage_model.formats import Message, Request, Unsigned
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import BATCH_REGIONS, MAX_SCAN_REGIONS
-from target.api.command import CommandSpec, RequestT, ResultT
+from target.api.command import CommandSpec
 from target.api.schedule_status import NewerPoint, Promotion
 from target.catalog.settings import CommonSettings, Fence, VolumeSettings
 
@@ -26,12 +26,12 @@ MAX_DAMAGED_RANGES = 256
 """The most ranges that a point lists for one volume. If there are more, the last extends to the volume's end."""
 BACKUP_NAME = r"\A[A-Za-z0-9_][A-Za-z0-9_. -]{0,62}(@[A-Za-z0-9_.-]{1,63})?\Z"
 
-_Name: TypeAlias = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9_][A-Za-z0-9_. -]{0,62}\Z")]
-_BackupName: TypeAlias = Annotated[str, Meta(pattern=BACKUP_NAME)]
+type _Name = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9_][A-Za-z0-9_. -]{0,62}\Z")]
+type _BackupName = Annotated[str, Meta(pattern=BACKUP_NAME)]
 """The name of a group. The vault stores the backups of all sources but its first as ``GROUP@SOURCE``."""
-_Id: TypeAlias = Annotated[str, Meta(pattern=r"\A[0-9a-f]{0,32}\Z")]
-_FenceLevel: TypeAlias = Annotated[str, Meta(pattern=r"\A(never|status|data)\Z")]
-_Wwids: TypeAlias = Annotated[dict[_Name, Annotated[str, Meta(max_length=64)]], Meta(max_length=1024)]
+type _Id = Annotated[str, Meta(pattern=r"\A[0-9a-f]{0,32}\Z")]
+type _FenceLevel = Annotated[str, Meta(pattern=r"\A(never|status|data)\Z")]
+type _Wwids = Annotated[dict[_Name, Annotated[str, Meta(max_length=64)]], Meta(max_length=1024)]
 
 
 class _VaultSettings(CommonSettings, frozen=True, kw_only=True):
@@ -51,7 +51,7 @@ class VolumeShape(_VaultSettings, Message, frozen=True):
     block: Annotated[int, Meta(gt=0, le=1 << 16)]
 
     @classmethod
-    def of(cls, name: str, settings: VolumeSettings) -> "VolumeShape":
+    def of(cls, name: str, settings: VolumeSettings) -> VolumeShape:
         values = asdict(settings)
         del values["lun"]
         values["group"] = settings.group or None
@@ -305,6 +305,8 @@ RELEASE = CommandSpec("release", ReleaseRequest, Done)
 class VaultAccess(Protocol):
     """A vault, or a connection to one."""
 
-    async def call(self, spec: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
+    async def call[RequestT: Request, ResultT](
+        self, spec: CommandSpec[RequestT, ResultT], request: RequestT
+    ) -> ResultT:
         """Execute a request. Raises UserError or VolumeError."""
         ...

@@ -5,7 +5,7 @@ Each is a header line with the format's version and the SHA-256 of the rest, and
 
 import re
 from hashlib import sha256
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from msgspec import Meta, field
 
@@ -18,8 +18,6 @@ MAX_RECORD_BYTES = 16 << 20
 REFERENCE_BYTES = 32
 _MAGIC = b"pairvol-vault"
 _HEADER = re.compile(_MAGIC + rb" ([0-9]{1,9}) ")
-
-_RecordT = TypeVar("_RecordT", bound=Stored)
 
 
 class Manifest(Stored, frozen=True):
@@ -55,7 +53,7 @@ def encode_record(record: Stored, min_bytes: int = 0) -> bytes:
     return _make_header(body) + b"\n" + body
 
 
-def decode_record(kind: type[_RecordT], data: bytes, name: str) -> _RecordT:
+def decode_record[RecordT: Stored](kind: type[RecordT], data: bytes, name: str) -> RecordT:
     """Parse the result of :func:`encode_record` of this or an earlier release, from the file ``name``.
 
     Raises ValueError with the reason if it is damaged, and UserError if a later release has written it.

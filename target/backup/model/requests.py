@@ -1,6 +1,6 @@
 """The declarations of the ``backup`` commands. Intervals are text, such as "5min"."""
 
-from typing import Annotated, TypeAlias
+from typing import Annotated
 
 from storage_model.formats import Message, Request
 from target.api.command import CommandSpec
@@ -18,7 +18,8 @@ LATEST = "latest"
 """The name that selects the newest recovery point."""
 FIRST_SOURCE = "default"
 """The source that a new vault has. The names of its backups have no ``@SOURCE``."""
-_Vault: TypeAlias = Annotated[str | None, LocalOnly("--vault DIRECTORY", prefix="/")]
+# Not a `type` statement, which would hide LocalOnly from find_local_fields.
+_Vault = Annotated[str | None, LocalOnly("--vault DIRECTORY", prefix="/")]
 """The token of a vault, or the absolute path of a copy of one."""
 
 

@@ -98,11 +98,11 @@ class NewVolumes:
     plan: Plan
     notes: tuple[str, ...] = ()
 
-    def with_notes(self, notes: Sequence[str]) -> "NewVolumes":
+    def with_notes(self, notes: Sequence[str]) -> NewVolumes:
         plan = self.plan + Plan(tuple(f"accept that {each}" for each in notes))
         return replace(self, plan=plan, notes=tuple(dict.fromkeys((*self.notes, *notes))))
 
-    def with_torn_groups(self, context: Context) -> "NewVolumes":
+    def with_torn_groups(self, context: Context) -> NewVolumes:
         """Add a note for each volume that joins a group whose other volumes keep their data."""
         groups = context.array.volumes.groups.by_name
         notes = [

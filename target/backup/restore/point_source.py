@@ -46,7 +46,7 @@ class PointOrder(Message, frozen=True):
     """The WWID of each volume before the command, or None if they get new ones."""
     accepts_damage: bool = False
 
-    def select(self, names: Collection[str]) -> "PointOrder":
+    def select(self, names: Collection[str]) -> PointOrder:
         """Return the order for only the volumes ``names``."""
         return replace(
             self,
@@ -114,7 +114,7 @@ class PointSource(UnfinishedPoint, RemoteSource):
 
         try:
             await self._take_snapshot()
-        except (UserError, VolumeError):
+        except UserError, VolumeError:
             if not was_stored:  # nothing has changed, so the volumes can serve again
                 await self.end()
             raise

@@ -13,7 +13,7 @@ import re
 from asyncio import Lock, Task, create_task, shield
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from storage_model.errors import UserError
 from storage_model.formats import Stored
@@ -46,9 +46,6 @@ _SUFFIXES = *COPIES, _DELETED, _ALL_DELETED
 _FILE_NAME = re.compile(rf"(.+)\.({'|'.join(_SUFFIXES)})")
 _POLICY = "policy"
 _DAMAGE = "damage"
-
-_T = TypeVar("_T")
-_RecordT = TypeVar("_RecordT", bound=Stored)
 
 
 class Archive:
@@ -96,16 +93,16 @@ class Archive:
     def is_unused(self) -> bool:
         return not (self._has_files or self.manifests or self._tasks)
 
-    async def run(self, work: Callable[[], Awaitable[_T]]) -> _T:
+    async def run[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Run ``work`` under the lock. A cancellation does not interrupt it, so the state matches the directory."""
 
-        async def run_locked() -> _T:
+        async def run_locked() -> T:
             async with self._lock:
                 return await work()
 
         return await shield(self._start(run_locked()))
 
-    def _start(self, work: Coroutine[Any, Any, _T]) -> Task[_T]:
+    def _start[T](self, work: Coroutine[Any, Any, T]) -> Task[T]:
         task = create_task(work)
         task.add_done_callback(lambda done: done.cancelled() or done.exception())  # it may have no waiter
         self._tasks.add(task)
@@ -174,7 +171,9 @@ class Archive:
         for point in points:
             point.decode_damage(damage.lost.get(point.file_name, {}))
 
-    async def _load_record(self, kind: type[_RecordT], name: str, expected: Sequence[str]) -> _RecordT | None:
+    async def _load_record[RecordT: Stored](
+        self, kind: type[RecordT], name: str, expected: Sequence[str]
+    ) -> RecordT | None:
         """Return a record, or None if it is unreadable. If none of its files is ``expected``, return the default."""
         if set(list_copies(name)).isdisjoint(expected):
             return kind()
@@ -208,7 +207,7 @@ class Archive:
         try:
             for path in list_copies(self._path(point)):
                 await load_record(self.files, Manifest, [path])
-        except (ValueError, UserError):  # the other copy was readable, so the format number is damaged
+        except ValueError, UserError:  # the other copy was readable, so the format number is damaged
             log.warning("vault: a copy of the manifest %s is damaged; writing it again", self._path(point))
             await save_record(self.files, self._path(point), point.manifest)
 

@@ -6,9 +6,10 @@ from pathlib import Path
 from typing import Self
 
 from storage_model.errors import UserError
+from storage_model.formats import Request
 from storage_model.process.locations import VAULT_DIRECTORY
 from storage_model.volume import VolumeError
-from target.api.command import CommandSpec, RequestT, ResultT
+from target.api.command import CommandSpec
 from target.backup.model.policy import Rules
 from target.backup.vault.converted_directory import ConvertedDirectory
 from target.backup.vault.directory import VaultDirectory
@@ -39,7 +40,9 @@ class CopiedVault:
         self._files = VaultDirectory(self.path, is_writable=False)
         self._vault = None
 
-    async def call(self, spec: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
+    async def call[RequestT: Request, ResultT](
+        self, spec: CommandSpec[RequestT, ResultT], request: RequestT
+    ) -> ResultT:
         try:
             self._vault = self._vault or await self._open()
             return await self._vault.call(spec, request)

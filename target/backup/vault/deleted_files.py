@@ -47,7 +47,7 @@ class DeletedFiles:
             names = decode_json(list[str], self._list.read_bytes())
             with self._list.open("wb") as file:  # emptied, because the vault may reuse a name and then crash
                 os.fsync(file.fileno())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return
         self._names.extend(name for name in names if not os.path.isabs(name) and ".." not in Path(name).parts)
 

@@ -11,7 +11,6 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import groupby, islice
 from pathlib import Path
-from typing import TypeVar
 
 from storage_model.process.atomic_files import sync_parent_directory, write_atomically
 from storage_model.snapshot import compute_reserve_bytes
@@ -34,8 +33,6 @@ _CHUNK_BYTES = 1 << 16
 _FLAGS = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 _DAMAGE = errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EIO, errno.EBADMSG, errno.EUCLEAN, errno.ENODATA
 """The errors that concern the stored data. Others, such as a lack of permissions or memory, prove no damage."""
-
-_T = TypeVar("_T")
 
 
 class VaultDirectory:
@@ -84,7 +81,7 @@ class VaultDirectory:
     async def measure(self, directory: str) -> int:
         return await self._run(directory, partial(_measure, self.path / directory))
 
-    async def compute(self, work: Callable[[], _T]) -> _T:
+    async def compute[T](self, work: Callable[[], T]) -> T:
         return await self._run("", work)
 
     async def _change(self, path: str, work: Callable[[], None], may_delete: Sequence[str] = ()) -> None:
@@ -97,7 +94,7 @@ class VaultDirectory:
             raise MediumFailure(f"{self.path} is opened only for reading")
         await self._run(path, change)
 
-    async def _run(self, path: str, work: Callable[[], _T]) -> _T:
+    async def _run[T](self, path: str, work: Callable[[], T]) -> T:
         try:
             return await self._workers.run(work)
         except OSError as error:
@@ -132,7 +129,7 @@ def _list_names(path: Path) -> list[str]:
             if next(entries, None):
                 raise OSError(errno.EFBIG, f"it has more than {MAX_NAMES} files", str(path))
             return names
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Protocol, TypeAlias, TypeVar
+from typing import Protocol
 
 from storage_model.errors import UserError
 from storage_model.formats import Stored
@@ -15,10 +15,8 @@ COPIES = "a", "b"
 TEMPORARY = ".new"
 """The name, before its suffix, under which a file is written until it replaces another."""
 
-Place: TypeAlias = tuple[str, int, int]
+type Place = tuple[str, int, int]
 """A path, and an offset and a length in bytes."""
-_T = TypeVar("_T")
-_RecordT = TypeVar("_RecordT", bound=Stored)
 
 
 class VaultFiles(Protocol):
@@ -62,7 +60,7 @@ class VaultFiles(Protocol):
         """Return the bytes that the files below ``directory`` occupy."""
         ...
 
-    async def compute(self, work: Callable[[], _T]) -> _T:
+    async def compute[T](self, work: Callable[[], T]) -> T:
         """Run a long computation outside the event loop."""
         ...
 
@@ -71,7 +69,7 @@ def list_copies(path: str) -> list[str]:
     return [f"{path}.{each}" for each in COPIES]
 
 
-async def load_record(files: VaultFiles, kind: type[_RecordT], paths: Sequence[str]) -> _RecordT:
+async def load_record[RecordT: Stored](files: VaultFiles, kind: type[RecordT], paths: Sequence[str]) -> RecordT:
     """Return the first intact one of the copies ``paths``. Raises ValueError, with the reason.
 
     If there is none because a later release has written the record, raise UserError, so that no caller replaces it.

@@ -55,7 +55,7 @@ class _Flattening:
         self.total_bytes = 0
 
     @classmethod
-    def find(cls, context: Context, volume: ServedVolume) -> "_Flattening | None":
+    def find(cls, context: Context, volume: ServedVolume) -> _Flattening | None:
         """Return None unless ``volume`` serves hosts from a recovery point."""
         backed = volume.backend.backed
         point = volume.config.source_point

@@ -15,7 +15,6 @@ from storage_model.pair.digests import ZEROS
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import BATCH_REGIONS
 from storage_model.volume import SpaceExhausted, VolumeError
-from target.api.command import ResultT
 from target.backup.model.lineage import check_continues
 from target.backup.model.protocol import (
     BeginRequest,
@@ -130,7 +129,7 @@ class IncomingTransfers:
         if has_other_data and abs(self._clock() - backup.used_at) < RIVAL_SECONDS:
             raise UserError(f"{rival.site} is sending other data of {request.name}", fix="see pairvol health there")
 
-    async def use(self, request: PointRequest, work: Callable[[Receiver], Awaitable[ResultT]]) -> ResultT:
+    async def use[ResultT](self, request: PointRequest, work: Callable[[Receiver], Awaitable[ResultT]]) -> ResultT:
         """Run ``work`` under the lock, if the transfer of ``request`` is still the current one."""
         backup = self._vault.require_backup(request)
 

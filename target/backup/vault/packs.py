@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from hashlib import sha256
 from itertools import groupby
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from storage_model.pair.digests import DIGEST_BYTES, UNREADABLE, ZEROS, compute_digests
 from storage_model.pair.dirty_bitmap import REGION_BYTES
@@ -26,7 +26,7 @@ NODE_BYTES = 4096
 MAX_CACHED_NODES = 4096
 """The nodes (16 MiB) that all backups of a vault keep in memory."""
 
-Reference: TypeAlias = bytes
+type Reference = bytes
 """A packed ``Slot``."""
 HOLE: Reference = bytes(REFERENCE_BYTES)
 """The reference to zeros."""
@@ -34,7 +34,7 @@ LOST: Reference = b"\xff" * REFERENCE_BYTES
 """The reference to data below an unreadable node. Its digest is ``UNREADABLE``."""
 MISSING: Reference = bytes(REFERENCE_BYTES - DIGEST_BYTES) + UNREADABLE
 """The reference to a region that the source could not read. No pack has its number, 0."""
-NodeCache: TypeAlias = OrderedDict[tuple[str, Reference], bytes]
+type NodeCache = OrderedDict[tuple[str, Reference], bytes]
 """The most recently used nodes, by the name of their backup and their reference."""
 
 _LAYOUT = struct.Struct(">QI4x16s")
@@ -51,7 +51,7 @@ class Slot(NamedTuple):
     digest: bytes
 
     @classmethod
-    def of(cls, reference: Reference) -> "Slot":
+    def of(cls, reference: Reference) -> Slot:
         return cls(*_LAYOUT.unpack(reference))
 
     def to_reference(self) -> Reference:

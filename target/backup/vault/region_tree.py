@@ -7,7 +7,7 @@ walk that compares two trees skips them. The height is fixed, so a volume can gr
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from itertools import groupby
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from target.backup.model.records import REFERENCE_BYTES
 from target.backup.vault.packs import HOLE, LOST, NODE_BYTES, OpenPack, Packs, Reference
@@ -18,7 +18,7 @@ HEIGHT = 5
 _EMPTY_NODE = HOLE * FAN_OUT
 _LOST_NODE = LOST * FAN_OUT
 
-Filter: TypeAlias = Callable[[Reference, Sequence[Reference]], bool]
+type Filter = Callable[[Reference, Sequence[Reference]], bool]
 """A condition on a reference, and on those that other trees have in its place."""
 
 

@@ -9,10 +9,11 @@ from dataclasses import replace
 from functools import partial
 
 from storage_model.errors import UserError
+from storage_model.formats import Request
 from storage_model.options.token import VaultToken
 from storage_model.process.locations import SECRETS_DIRECTORY, VAULT_DIRECTORY
 from storage_model.volume import VolumeError
-from target.api.command import CommandSpec, RequestT, ResultT
+from target.api.command import CommandSpec
 from target.api.schedule_status import ScheduleKind, ScheduleStatus
 from target.api.site_facts import AbandonedRestore, DamagedBackup, VaultFacts
 from target.array.array import Array
@@ -41,7 +42,9 @@ class _PacedAccess:
         self._access = access
         self._pacing = PacedJob(pacer)
 
-    async def call(self, spec: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
+    async def call[RequestT: Request, ResultT](
+        self, spec: CommandSpec[RequestT, ResultT], request: RequestT
+    ) -> ResultT:
         if not isinstance(request, WriteRequest) or request.data is None:
             return await self._access.call(spec, request)
         with await self._pacing.begin_step(len(request.data)):

@@ -29,7 +29,7 @@ class Source(Stored, frozen=True):
     secret: bytes = b""
     quota_bytes: Unsigned = 0
 
-    def with_new_secret(self) -> "Source":
+    def with_new_secret(self) -> Source:
         return replace(self, secret=secrets.token_bytes(SERVICE_SECRET_BYTES))
 
 

@@ -8,9 +8,10 @@ from dataclasses import replace
 from typing import Any
 
 from storage_model.errors import UserError
+from storage_model.formats import Request
 from storage_model.options.sizes import format_bytes
 from storage_model.shell import format_command
-from target.api.command import CommandSpec, RequestT, ResultT
+from target.api.command import CommandSpec
 from target.backup.model.protocol import BeginRequest, Inventory, RecoveryPoint, WriteRequest
 from target.backup.model.requests import FIRST_SOURCE
 from target.backup.vault.archive import MAX_STORED_VOLUMES
@@ -29,7 +30,9 @@ class SourceAccess:
         self._measured_bytes = 0
         self._written_bytes = 0  # since that measurement
 
-    async def call(self, spec: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
+    async def call[RequestT: Request, ResultT](
+        self, spec: CommandSpec[RequestT, ResultT], request: RequestT
+    ) -> ResultT:
         """Execute a request with the source's suffix on its name, and hide all other sources. Raises UserError."""
         named: Any = request  # each request to a vault has a name
         if named.name is not None:

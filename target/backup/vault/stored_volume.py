@@ -44,7 +44,7 @@ class StoredVolume:
     def _clip(self, regions: range) -> range:
         return range(regions.start, min(regions.stop, len(self.point.regions[self.volume])))
 
-    async def scan(self, regions: range, verified: "StoredVolume | None" = None) -> list[tuple[int, int]]:
+    async def scan(self, regions: range, verified: StoredVolume | None = None) -> list[tuple[int, int]]:
         runs = await self.archive.trees.list_data(self.root, self._clip(regions), [verified.root] if verified else [])
         return [(each.start, each.stop) for each in runs]
 
@@ -76,7 +76,7 @@ class StoredVolume:
 
     # Verification
 
-    async def verify(self, first: int, verified: "StoredVolume | None") -> int:
+    async def verify(self, first: int, verified: StoredVolume | None) -> int:
         """Verify one batch of regions and tree nodes from the region ``first`` on. Return the start of the next batch.
 
         ``verified`` is this volume in a point that has already been verified; data shared with it is skipped. Manifests
@@ -132,7 +132,7 @@ class StoredVolume:
             if references:
                 await self.archive.run(partial(self._record, references, 0, is_lost=is_lost))
 
-    async def _clear_unread(self, regions: range, verified: "StoredVolume | None") -> None:
+    async def _clear_unread(self, regions: range, verified: StoredVolume | None) -> None:
         """Clear the marks that a lost node has left, if that node is readable again. Needs the lock.
 
         This concerns the regions that a verification does not read: holes, and intact ones that ``verified`` shares.

@@ -7,6 +7,7 @@ recovery point, so an interrupted one cannot damage it.
 import logging
 import re
 from asyncio import Lock
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -14,9 +15,10 @@ from functools import partial
 from typing import Any
 
 from storage_model.errors import UserError
+from storage_model.formats import Request
 from storage_model.shell import format_command
 from storage_model.volume import SpaceExhausted, VolumeError
-from target.api.command import CommandSpec, RequestT, ResultT
+from target.api.command import CommandSpec
 from target.backup.model import protocol
 from target.backup.model.policy import MAX_KEPT_POINTS, Policy, RestoreHold, Rules
 from target.backup.model.protocol import (
@@ -76,7 +78,7 @@ class Vault:
         self._list_promoted = list_promoted
 
         self._backups: dict[str, VaultBackup] = {}
-        self._cache = NodeCache()
+        self._cache: NodeCache = OrderedDict()
         self._loading = Lock()
         self._is_loaded = False
         self.unreadable: dict[str, UserError | VolumeError] = {}
@@ -96,7 +98,9 @@ class Vault:
             protocol.RELEASE: self._release,
         }
 
-    async def call(self, spec: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
+    async def call[RequestT: Request, ResultT](
+        self, spec: CommandSpec[RequestT, ResultT], request: RequestT
+    ) -> ResultT:
         request.validate()  # unlike the JSON decoder, the transport does not call this
         await self.load()
         result: ResultT = await self.handlers[spec](request)

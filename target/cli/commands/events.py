@@ -37,7 +37,7 @@ def parse_since(text: str, now: float) -> int:
         return int(now) - parse_interval(text, "--since")
     try:
         return int(datetime.fromisoformat(text).timestamp())
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise UserError(f"--since {text}: give an age such as 5min or 7d, or a date such as 2026-11-05") from None
 
 

@@ -164,7 +164,7 @@ def _format_throttled(result: ThrottleResult) -> str:
 
 def _add_wait_arguments(parser: argparse.ArgumentParser) -> None:
     add_name(parser)
-    states = get_args(WaitState)
+    states = get_args(WaitState.__value__)
     text = f"{', '.join(states)} (default: in-sync). A protected volume survives the loss of either site"
     parser.add_argument("state", nargs="?", choices=states, default="in-sync", metavar="STATE", help=text)
     text = "exit with status 1 after this many seconds (default: no limit)"

@@ -27,7 +27,7 @@ is missing. A missing file is created. The array can create any file in a grante
 example:
   sudo pairvol path grant /dev/vg0/db"""
 
-_Work = Callable[[Grants, argparse.Namespace], Awaitable[None]]
+type _Work = Callable[[Grants, argparse.Namespace], Awaitable[None]]
 
 
 def _as_root(work: _Work) -> Callable[[argparse.Namespace], int]:

@@ -155,7 +155,7 @@ def _run(options: argparse.Namespace) -> int:
         return runner.run(_serve_command(options, child, [word.removeprefix(_MARK) for word in options.words or ()]))
 
 
-def _choose_child(options: argparse.Namespace) -> "_Child | LinuxCommand":
+def _choose_child(options: argparse.Namespace) -> _Child | LinuxCommand:
     if not options.linux:
         return _Child()
     from target.cli.linux_command import LinuxCommand  # imported lazily, so that other commands start faster
@@ -163,7 +163,7 @@ def _choose_child(options: argparse.Namespace) -> "_Child | LinuxCommand":
     return LinuxCommand(options.package or (), _is_in_foreground)
 
 
-async def _serve_command(options: argparse.Namespace, child: "_Child | LinuxCommand", command: Sequence[str]) -> int:
+async def _serve_command(options: argparse.Namespace, child: _Child | LinuxCommand, command: Sequence[str]) -> int:
     """Run ``command`` while the arrays serve, print the report and the warnings, and return the exit status."""
     tolerated = _parse_tolerated(options)
     signals = [*_FORWARDED_SIGNALS, signal.SIGWINCH] if options.linux else _FORWARDED_SIGNALS

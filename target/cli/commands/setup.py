@@ -194,7 +194,7 @@ def _run_with_grants(args: argparse.Namespace, *, is_service: bool) -> JsonObjec
         return run(args)
 
 
-def _load_setup(state_dir: Path) -> "Setup":
+def _load_setup(state_dir: Path) -> Setup:
     from target.state.site_files import SiteFiles  # slow to import
 
     setup = SiteFiles(state_dir).load_record().setup

@@ -110,7 +110,7 @@ class RecordedStores:
     ceph_clients: frozenset[str]
 
     @classmethod
-    def read(cls, state_dir: Path) -> "RecordedStores | None":
+    def read(cls, state_dir: Path) -> RecordedStores | None:
         """Return the stores, or None if there is no valid record. Blocks."""
         from target.configuration.site_record import SiteRecord  # slow to import
 

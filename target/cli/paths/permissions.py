@@ -58,7 +58,7 @@ class AccessChange(Stored, frozen=True):
     """True for a volume file that was not empty. If it is empty at the end, the array has erased it."""
     mount_point: str = ""
 
-    def __or__(self, other: "AccessChange") -> "AccessChange":
+    def __or__(self, other: AccessChange) -> AccessChange:
         return AccessChange(
             permissions=self.permissions | other.permissions,
             previous_permissions=self.previous_permissions | other.previous_permissions,
@@ -78,7 +78,7 @@ class ServiceAccount:
     gid: int
 
     @classmethod
-    def find(cls, name: str) -> "ServiceAccount | None":
+    def find(cls, name: str) -> ServiceAccount | None:
         try:
             entry = pwd.getpwnam(name)
         except KeyError:

@@ -3,7 +3,7 @@
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from storage_model.protocol.pair_cdb import is_host_name
 from target.emulator.checks.rules import Level, Rule
@@ -12,7 +12,7 @@ MAX_VIOLATIONS_PER_RULE = 32
 """The limit is per rule, so that a frequent violation cannot hide a rare one."""
 MAX_SESSIONS = 1000
 
-Report: TypeAlias = Callable[[Rule, str, str], None]
+type Report = Callable[[Rule, str, str], None]
 """A function that reports the current PDU, given the rule, the offending field and the rest of a sentence about it."""
 
 

@@ -6,7 +6,7 @@ from typing import Final, Literal
 
 from storage_model.errors import UserError, suggest_name
 
-Level = Literal["MUST", "SHOULD"]
+type Level = Literal["MUST", "SHOULD"]
 MUST: Final = "MUST"
 """The standard requires the behaviour, or requires the target to treat its absence as an error."""
 SHOULD: Final = "SHOULD"

@@ -1,7 +1,7 @@
 """The checks of CDBs, including the limits that the logical unit reports."""
 
 from collections.abc import Callable, Mapping
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from storage_model.requests import identify_command, list_block_ranges
 from storage_model.standards.iscsi_pdu import ScsiCommandPdu
@@ -25,7 +25,7 @@ class DiskProperties(NamedTuple):
     allows_lun_in_cdb: bool = True
 
 
-FindDisk: TypeAlias = Callable[[int], DiskProperties]
+type FindDisk = Callable[[int], DiskProperties]
 
 _RESERVED_BITS: dict[int, str] = {
     OperationCode.TEST_UNIT_READY: "ffffffff",

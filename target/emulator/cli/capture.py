@@ -142,7 +142,7 @@ async def _read_iscsi(args: argparse.Namespace, notes: list[str]) -> Document:
 
     # Log in twice, with the digests in opposite orders. A target that accepts both picks the first, so it requires a
     # value only if both logins result in that value. The disk is read only in the first session.
-    values = Document()
+    values: Document = {}
     results = []
     for digests in ("None,CRC32C", "CRC32C,None"):
         parameters = replace(offer, header_digest=digests, data_digest=digests)
@@ -157,7 +157,7 @@ async def _read_iscsi(args: argparse.Namespace, notes: list[str]) -> Document:
 
 def _select_login_keys(results: list[dict[str, str]], notes: list[str]) -> Document:
     """Return the ``[login]`` table with the keys that had the same value in all ``results``."""
-    login = Document()
+    login: Document = {}
     for name, key in list_keys(LoginConfig).items():
         value, *others = {each.get(name, str(KEYS[name].default)) for each in results}
         if (limits := key.find(Meta)) and limits.le:

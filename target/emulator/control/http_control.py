@@ -40,7 +40,7 @@ from target.iscsi.access import admits_everybody
 from target.iscsi.request_history import RequestRecord
 from target.network.web_runner import WebRunner
 
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+type Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 _LUN = r"/luns/{lun:\d{1,5}}"
 _PORT = r"/ports/{port:\d{1,5}}"
 _FAULT = r"/faults/{id:\d{1,18}}"

@@ -180,7 +180,7 @@ class Testbed:
             await self.wait_state_lost()
             self._power_on()
 
-    async def start_recording(self) -> "WriteRecorder":
+    async def start_recording(self) -> WriteRecorder:
         """Record the changes to all volumes until :meth:`stop_recording`. Also raises VolumeError and OSError."""
         from target.emulator.crash_states.recorder import WriteRecorder  # only a test needs it
 

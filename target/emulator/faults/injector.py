@@ -24,7 +24,7 @@ from target.iscsi.request_history import RequestHistory
 
 log = logging.getLogger("pairvol.faults")
 
-CanApply = Callable[[Fault], bool]
+type CanApply = Callable[[Fault], bool]
 """A function that returns False if the effect of a matching fault would not change the request."""
 
 

@@ -13,8 +13,8 @@ _BURST_SECONDS = 0.05
 """The time for which a rate-limited direction may catch up after a late timer."""
 _MAX_CONNECTIONS = 64
 
-Address = tuple[str, int]
-_DelayLine = asyncio.Queue[tuple[float, bytes]]
+type Address = tuple[str, int]
+type _DelayLine = asyncio.Queue[tuple[float, bytes]]
 """Chunks in flight, each with the time at which it is due. An empty chunk ends the stream."""
 
 
@@ -157,7 +157,7 @@ class LinkProxy:
 
     async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: Direction) -> None:
         """Relay one direction until either socket ends, and then until the data in flight has arrived."""
-        line = _DelayLine()
+        line: _DelayLine = asyncio.Queue()
         async with asyncio.TaskGroup() as group:
             group.create_task(self._deliver(line, writer, direction))
             with contextlib.suppress(OSError):

@@ -50,7 +50,7 @@ async def _run_health(api: ApiClient, args: argparse.Namespace) -> int:
     return _print_health(await api.call(HEALTH, HealthRequest(args.name, args.single)), args)
 
 
-async def _run_health_at_portal(session: "IscsiSession", args: argparse.Namespace) -> int:
+async def _run_health_at_portal(session: IscsiSession, args: argparse.Namespace) -> int:
     pairs = ScsiPairs(session, args.timeout_seconds)
     return _print_health(await report_health(pairs, HealthRequest(args.name, args.single)), args)
 
@@ -96,7 +96,7 @@ async def _run_status(api: ApiClient, args: argparse.Namespace) -> int:
     return await _print_status(partial(api.call, STATUS), args)
 
 
-async def _run_status_at_portal(session: "IscsiSession", args: argparse.Namespace) -> int:
+async def _run_status_at_portal(session: IscsiSession, args: argparse.Namespace) -> int:
     return await _print_status(partial(report_status, ScsiPairs(session, args.timeout_seconds)), args)
 
 

@@ -27,7 +27,7 @@ class VolumeView:
     status: PairStatus | None = None
     link: LinkFacts = _NO_LINK
     remote: VolumeFacts | None = None
-    quorum_disk: "VolumeView | None" = None
+    quorum_disk: VolumeView | None = None
     """The active/passive quorum disk of the volume's group."""
     group: Sequence[PairStatus] = ()
     """The status of each pair of the volume's group."""

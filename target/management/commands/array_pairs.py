@@ -69,7 +69,7 @@ class ArrayPairs:
         self._context = context
         self._remote = remote or {}
 
-    def at_peer(self, units: Sequence[PairUnit]) -> "ArrayPairs":
+    def at_peer(self, units: Sequence[PairUnit]) -> ArrayPairs:
         return ArrayPairs(self._context, {unit.lun: unit.status.pair_name for unit in units})
 
     async def find(self, names: Collection[str] = ()) -> list[PairUnit]:
@@ -80,7 +80,7 @@ class ArrayPairs:
         units = (unit for unit, (pair, group) in listed if not names or pair in names or group in groups)
         found = {unit.lun: build_unit_status(unit, array.sites) for unit in units}
         found = {lun: status for lun, status in found.items() if StatusFlag.CONFIGURED in status.flags}
-        return list(map(PairUnit, found, mark_shared_names(found.values())))
+        return list(map(PairUnit, found, mark_shared_names(found.values()), strict=True))
 
     async def read_status(self, lun: int) -> PairStatus:
         if lun not in self._remote:

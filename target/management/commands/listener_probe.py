@@ -58,5 +58,5 @@ async def probe_nbd_server(uri: str) -> None:
             else:
                 return  # asyncio has no vsock client
         transport.close()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise UserError(f"{uri}: cannot connect", fix="check the URI, and that the NBD server is running") from None

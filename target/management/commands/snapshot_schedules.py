@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from typing import TypeVar
 
 from storage_model.errors import UserError
 from storage_model.formats import Request
@@ -35,8 +34,6 @@ from target.management.commands.catalog_change import CatalogChange, changing_ca
 from target.management.commands.snapshots import list_snapshots
 from target.management.execution.context import Context, handles
 from target.management.execution.scheduled_job import list_members
-
-_ScheduleT = TypeVar("_ScheduleT", bound=Schedule)
 
 
 @handles(SNAPSHOT_SCHEDULE)
@@ -144,7 +141,7 @@ def parse_timing(
     return every_seconds, at_seconds
 
 
-def keep_site(context: Context, name: str, new: _ScheduleT, old: _ScheduleT | None) -> _ScheduleT:
+def keep_site[ScheduleT: Schedule](context: Context, name: str, new: ScheduleT, old: ScheduleT | None) -> ScheduleT:
     """Return ``old`` if ``new`` only repeats it at the other site. The site matters only for a local volume."""
     is_replicated = any(each.pair for each in context.array.volumes.groups.select(name))
     return old if old is not None and is_replicated and replace(new, site=old.site) == old else new

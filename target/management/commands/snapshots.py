@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, replace
-from typing import TypeVar
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
@@ -15,7 +14,6 @@ from storage_model.snapshot import (
     describe_lost_regions,
     describe_suspicion,
 )
-from target.api.command import ResultT
 from target.api.commands.snapshot import (
     ABSENT,
     SNAPSHOT_CREATE,
@@ -44,9 +42,6 @@ from target.management.execution.context import PROGRESS_SECONDS, Context, PeerU
 MAX_LISTED_SNAPSHOTS = 4096
 """The limit for one site's list, so that both fit into a reply. All snapshots of a volume always fit."""
 _STATE_PRECEDENCE = (SnapshotState.INVALID, SnapshotState.RESTORING, SnapshotState.CREATING, SnapshotState.VALID)
-
-T = TypeVar("T")
-_RequestT = TypeVar("_RequestT", bound=SnapshotRequest)
 
 
 def describe_snapshot(array: Array, records: Sequence[SnapshotRecord]) -> SnapshotInfo:
@@ -94,7 +89,7 @@ def describe_wwid_loss(pair: str) -> Loss:
     return Loss(LossKind.HOST_DISK, pair, text)
 
 
-async def report_while(context: Context, work: Awaitable[T], describe: Callable[[], Progress | str]) -> T:
+async def report_while[T](context: Context, work: Awaitable[T], describe: Callable[[], Progress | str]) -> T:
     """Await ``work``, and meanwhile send the operator the result of ``describe`` at intervals."""
 
     async def report() -> None:
@@ -116,11 +111,11 @@ def name_for_peer(array: Array, name: str) -> str:
     return member.shared_name if member is not None and volumes == [name] else name
 
 
-async def execute_at_site(
+async def execute_at_site[RequestT: SnapshotRequest, ResultT](
     context: Context,
-    request: _RequestT,
-    plan: Step[_RequestT, Plan],
-    work: Step[_RequestT, ResultT],
+    request: RequestT,
+    plan: Step[RequestT, Plan],
+    work: Step[RequestT, ResultT],
     activity: str,
 ) -> ResultT:
     """Present the result of ``plan``, and run ``work``, both at the site of the snapshot.

@@ -35,7 +35,7 @@ class Backups:
         """Return the running transfers and scrubs."""
         return ()
 
-    def list_tokens(self) -> Iterable["Credential"]:
+    def list_tokens(self) -> Iterable[Credential]:
         """Return the tokens that the array accepts as a vault, and those that its backups present."""
         return ()
 

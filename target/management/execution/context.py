@@ -8,12 +8,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeAlias, get_type_hints
+from typing import TYPE_CHECKING, Any, Protocol, get_type_hints
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.formats import Message, Request, from_json_value, to_json_value
 from target.api.advice_binding import check_advice
-from target.api.command import ACCEPT, ADVICE, DRY_RUN, FORCE, IS_CHANGED, CommandSpec, RequestT, ResultT
+from target.api.command import ACCEPT, ADVICE, DRY_RUN, FORCE, IS_CHANGED, CommandSpec
 from target.api.local_fields import refuse_local_fields
 from target.api.plan import Consent, DryRunEnded, Plan, SpaceNeed
 from target.api.progress import Progress
@@ -52,7 +52,7 @@ class PeerUnavailable(UserError):
     code = ErrorCode.PEER_UNAVAILABLE
 
 
-def require_second_site(array: Array) -> "Peer":
+def require_second_site(array: Array) -> Peer:
     """Return the array's peer, which need not be connected. Raises PeerUnavailable if it has none."""
     if array.peer is None:
         raise PeerUnavailable(
@@ -85,7 +85,7 @@ class PeerSession:
     site: str
     _connection: RpcConnection
     _lock_id: str | None
-    _context: "Context"
+    _context: Context
     timeout_seconds: float | None = QUERY_TIMEOUT_SECONDS
     _is_for_queries: bool = True
 
@@ -94,7 +94,7 @@ class PeerSession:
         """True once the connection has ended, and with it the lock."""
         return self._connection.closed.is_set()
 
-    async def run(self, step: "Step[RequestT, ResultT]", request: RequestT) -> ResultT:
+    async def run[RequestT: Request, ResultT](self, step: Step[RequestT, ResultT], request: RequestT) -> ResultT:
         """Run a step at the peer. Raises its UserError, or PeerUnavailable."""
         if not step.is_read_only:
             self._context.require_plan()
@@ -160,7 +160,7 @@ class Context:
     jobs: Jobs
     _space: SpaceLedger
     _catalog: SharedCatalog | None
-    _scheduler: "Scheduler | None"
+    _scheduler: Scheduler | None
     _intents: Intents | None
     _approval: _Approval | None = None  # None in a step, which the plan of its command covers
     is_administrator: bool = True
@@ -229,7 +229,7 @@ class Context:
         approval.is_granted = True
         approval.has_changes |= not plan.is_empty
 
-    async def preview(self, part: Callable[["Context"], Awaitable[object]]) -> Plan:
+    async def preview(self, part: Callable[[Context], Awaitable[object]]) -> Plan:
         """Return the plan that ``part`` of a command would present, without its space. Raises its UserError."""
         approval = _Approval(is_dry_run=True, consent=self.consent)
         try:
@@ -251,7 +251,7 @@ class Context:
         if self._approval is not None and not self._approval.is_granted:
             raise RuntimeError("the command has not presented a plan")
 
-    async def run(self, step: "Step[RequestT, ResultT]", request: RequestT) -> ResultT:
+    async def run[RequestT: Request, ResultT](self, step: Step[RequestT, ResultT], request: RequestT) -> ResultT:
         """Run a step at this array. Raises its UserError."""
         if not step.is_read_only:
             self.require_plan()
@@ -269,7 +269,7 @@ class Context:
         return _require_state_directory(self._catalog)
 
     @property
-    def scheduler(self) -> "Scheduler":
+    def scheduler(self) -> Scheduler:
         """The array's schedules. Raises UserError if it has no state directory."""
         return _require_state_directory(self._scheduler)
 
@@ -283,19 +283,19 @@ class Context:
         with self.job.protected():
             await self.reloader.change_record(change)
 
-    def intending(
-        self, intent: "Intent[RequestT]", subject: str, request: RequestT
+    def intending[RequestT: Request](
+        self, intent: Intent[RequestT], subject: str, request: RequestT
     ) -> AbstractAsyncContextManager[RunningIntent]:
         """Return the block of a command's durable steps. If it is interrupted, ``intent`` runs with ``request``."""
         self.require_plan()
         return _require_state_directory(self._intents).holding(subject, StoredIntent(intent.name, request.as_json()))
 
-    async def amend_intent(self, intent: "Intent[RequestT]", subject: str, request: RequestT) -> None:
+    async def amend_intent[RequestT: Request](self, intent: Intent[RequestT], subject: str, request: RequestT) -> None:
         """Store ``request`` for the next attempt of ``intent``, which this command does not execute itself."""
         self.require_plan()
         await _require_state_directory(self._intents).amend(subject, StoredIntent(intent.name, request.as_json()))
 
-    def find_intent(self, intent: "Intent[RequestT]", subject: str) -> RequestT | None:
+    def find_intent[RequestT: Request](self, intent: Intent[RequestT], subject: str) -> RequestT | None:
         """Return the request that an earlier, interrupted command has stored for ``subject``."""
         stored = _require_state_directory(self._intents).find(intent.name, subject)
         return None if stored is None else _decode(intent.name, intent.request, stored.arguments)
@@ -334,7 +334,7 @@ class Context:
                     async with asyncio.timeout(LOCK_TIMEOUT_SECONDS + QUERY_TIMEOUT_SECONDS):
                         request = {"lock": lock_id, "command": self.job.command, "origin": self.origin_for_peer}
                         await self._wait_for_lock(connection.call(LOCK, request))
-            except (LinkDown, TimeoutError):
+            except LinkDown, TimeoutError:
                 raise self._not_connected() from None
 
             if not is_first:
@@ -414,7 +414,7 @@ class Context:
             timer.cancel()
 
 
-def _require_state_directory(part: ResultT | None) -> ResultT:
+def _require_state_directory[ResultT](part: ResultT | None) -> ResultT:
     if part is None:
         raise UserError("this command needs a state directory", fix="restart the array with --state-dir DIR")
     return part
@@ -446,7 +446,7 @@ class Wait:
         self._delay_seconds = min(self._delay_seconds + MIN_POLL_SECONDS, MAX_POLL_SECONDS)
 
 
-Site: TypeAlias = Context | PeerSession
+type Site = Context | PeerSession
 """An array at which a command can ``run`` a step. ``site`` is its name."""
 
 
@@ -464,7 +464,7 @@ class Operation(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class CommandHandler(Generic[RequestT, ResultT]):
+class CommandHandler[RequestT: Request, ResultT]:
     """A command and the function that executes it."""
 
     spec: CommandSpec[RequestT, ResultT]
@@ -539,7 +539,7 @@ def _encode_result(result: object) -> JsonObject:
 
 
 @dataclass(frozen=True, slots=True)
-class Step(Generic[RequestT, ResultT]):
+class Step[RequestT: Request, ResultT]:
     """A part of a command that can run at either array. A read-only step needs neither the lock nor a trusted link.
 
     Any other step ``needs_lock``, unless it changes nothing on which the plan of another command could depend.
@@ -561,7 +561,7 @@ class Step(Generic[RequestT, ResultT]):
 
 
 @dataclass(frozen=True, slots=True)
-class Intent(Generic[RequestT]):
+class Intent[RequestT: Request]:
     """The function that completes or undoes the interrupted command ``name``."""
 
     name: str
@@ -582,19 +582,21 @@ class Handlers:
     intents: Mapping[str, Intent[Any]]
 
 
-def intent(name: str) -> Callable[[Callable[[Context, RequestT], Awaitable[None]]], Intent[RequestT]]:
+def intent[RequestT: Request](
+    name: str,
+) -> Callable[[Callable[[Context, RequestT], Awaitable[None]]], Intent[RequestT]]:
     """Make the decorated function resume the command ``name``. The annotation of its ``request`` is stored."""
     return lambda function: Intent(name, get_type_hints(function)["request"], function)
 
 
-def handles(
+def handles[RequestT: Request, ResultT](
     spec: CommandSpec[RequestT, ResultT],
 ) -> Callable[[Callable[[Context, RequestT], Awaitable[ResultT]]], CommandHandler[RequestT, ResultT]]:
     """Make the decorated function the handler of a command."""
     return lambda function: CommandHandler(spec, function)
 
 
-def step(
+def step[RequestT: Request, ResultT](
     name: str, *, is_read_only: bool = False, needs_lock: bool = True
 ) -> Callable[[Callable[[Context, RequestT], Awaitable[ResultT]]], Step[RequestT, ResultT]]:
     """Make the decorated function a step. The annotations of its ``request`` and its result define the wire format."""
@@ -606,7 +608,7 @@ def step(
     return declare
 
 
-def _admit(context: Context, name: str, kind: type[RequestT], arguments: JsonObject) -> RequestT:
+def _admit[RequestT: Request](context: Context, name: str, kind: type[RequestT], arguments: JsonObject) -> RequestT:
     """Return the request of the command or step ``name``. Raises UserError if it is malformed or forbidden."""
     request = _decode(name, kind, arguments)
     if not context.is_local:
@@ -614,7 +616,7 @@ def _admit(context: Context, name: str, kind: type[RequestT], arguments: JsonObj
     return request
 
 
-def _decode(label: str, kind: type[ResultT], document: object) -> ResultT:
+def _decode[ResultT](label: str, kind: type[ResultT], document: object) -> ResultT:
     """Convert a request or a result from another program. Raises UserError, prefixed with ``label``."""
     try:
         json.dumps(document, ensure_ascii=False).encode()

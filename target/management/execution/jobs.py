@@ -27,7 +27,7 @@ class Job:
     started_at: float = field(default_factory=time.time)
     progress: Progress | None = None
     cancelled_by: str | None = None
-    task: "asyncio.Task[object] | None" = None
+    task: asyncio.Task[object] | None = None
     id: str = field(default_factory=lambda: os.urandom(8).hex())
     _protection: int = 0
 

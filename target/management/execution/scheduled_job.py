@@ -16,7 +16,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from dataclasses import replace
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from storage_model.errors import PairvolError, UserError
 from storage_model.pair.states import PairRole
@@ -41,9 +41,6 @@ MAX_TURNS = 4
 """The most schedules that take snapshots at once, and the most that query one vault."""
 TURN_SECONDS = 5.0
 """A longer turn no longer counts, so that a hung disk or vault cannot stop the other schedules."""
-
-_ScheduleT = TypeVar("_ScheduleT", bound=SnapshotSchedule | BackupSchedule)
-_JobT = TypeVar("_JobT", bound="ScheduledJob[Any]")
 
 
 def find_served(array: Array, name: str) -> list[ServedVolume]:
@@ -90,12 +87,12 @@ async def take_turn(turns: asyncio.Semaphore) -> AsyncIterator[None]:
         yield
 
 
-class ScheduledJob(ABC, Generic[_ScheduleT]):
+class ScheduledJob[ScheduleT: SnapshotSchedule | BackupSchedule](ABC):
     """The work for one ``schedule`` at this site. At most one attempt runs at a time."""
 
     kind: ScheduleKind
 
-    def __init__(self, array: Array, tasks: RunningTasks, name: str, schedule: _ScheduleT) -> None:
+    def __init__(self, array: Array, tasks: RunningTasks, name: str, schedule: ScheduleT) -> None:
         self._array = array
         self._tasks = tasks
         self.name = name
@@ -207,11 +204,11 @@ class ScheduledJob(ABC, Generic[_ScheduleT]):
         self._error = UserError.of(error)
 
 
-def update_jobs(
+def update_jobs[JobT: ScheduledJob[Any], ScheduleT: SnapshotSchedule | BackupSchedule](
     array: Array,
-    jobs: dict[str, _JobT],
-    schedules: Mapping[str, _ScheduleT],
-    make_job: Callable[[str, _ScheduleT], _JobT],
+    jobs: dict[str, JobT],
+    schedules: Mapping[str, ScheduleT],
+    make_job: Callable[[str, ScheduleT], JobT],
 ) -> list[ScheduleStatus]:
     """Make ``jobs`` match ``schedules``, start those that are due, and return their states."""
     for name in [name for name, job in jobs.items() if job.schedule != schedules.get(name)]:

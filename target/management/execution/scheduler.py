@@ -6,7 +6,6 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import TypeAlias
 
 from storage_model.errors import UserError
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
@@ -29,7 +28,7 @@ from target.management.reconcile.shared_catalog import SharedCatalog
 from target.runtime.background_tasks import RunningTasks
 
 SCHEDULED_PREFIX = "auto-"
-ListSnapshots: TypeAlias = Callable[[str], Awaitable[Sequence[SnapshotInfo]]]
+type ListSnapshots = Callable[[str], Awaitable[Sequence[SnapshotInfo]]]
 """A function that returns the snapshots of a volume or group at both sites, as far as they are reachable."""
 
 

@@ -60,7 +60,7 @@ def format_cli_table(units: Sequence[PairUnit], options: str, *, local: bool) ->
     if "c" not in options:
         rows = [row[:_PERCENT_COLUMN] + row[_PERCENT_COLUMN + 1 :] for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "".join(" ".join(map(str.ljust, row, widths)).rstrip() + "\n" for row in rows)
+    return "".join(" ".join(map(str.ljust, row, widths, strict=True)).rstrip() + "\n" for row in rows)
 
 
 def _row(status: PairStatus, side: str, lun: int, ldev_format: str) -> list[str]:

@@ -74,7 +74,7 @@ _STATE_DIGITS = {PairState.COPY: 2, PairState.PAIR: 3, PairState.PSUS: 4, PairSt
 _PDUB = 6
 
 
-def volchk_exit_code(statuses: Sequence["PairStatus"], *, with_state: bool) -> int:
+def volchk_exit_code(statuses: Sequence[PairStatus], *, with_state: bool) -> int:
     """Return the exit status of ``pairvolchk``: 1 for SMPL, 2 for P-VOL, 3 for S-VOL, EX_ENQVOL for mixed roles.
 
     With ``with_state`` it is 11 for SMPL, 22-26 for a P-VOL and 32-36 for an S-VOL, in the order COPY, PAIR, PSUS,

@@ -64,7 +64,7 @@ MAX_RETRY_SECONDS = 2.0
 _EXCHANGE = "catalog"  # the subject of a failed exchange
 _NO_HOST = ITNexus(ADMIN_INITIATOR_NAME, bytes(6))
 
-_Work = Callable[[], Awaitable[bool | None]]
+type _Work = Callable[[], Awaitable[bool | None]]
 """The steps for one subject. The result is True if further steps wait for the pair or the peer. Raises UserError."""
 
 

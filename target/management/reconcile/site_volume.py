@@ -525,7 +525,7 @@ def _check_file_size(directory: Path, size_bytes: int) -> None:
     try:
         with probe:
             probe.truncate(size_bytes)
-    except (OSError, OverflowError):
+    except OSError, OverflowError:
         raise UserError(
             f"a file in {directory} cannot have {format_exact_size(size_bytes)}", fix="give a smaller size"
         ) from None

@@ -5,7 +5,7 @@ import logging
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from storage_model.errors import ErrorCode, NotConfirmed, PairvolError, UnknownName, UserError
 from storage_model.event_marks import STEP, EventMarks
@@ -37,8 +37,6 @@ log = logging.getLogger("pairvol.management")
 MAX_TASKS = 1024  # commands, and the steps of the peer
 MAX_PEER_LOCKS = MAX_RUNNING_CALLS // 2  # each waiting request is a running call, and the holder's steps need calls too
 MAX_UNSENT_PROGRESS_LINES = 64
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +73,7 @@ class RunningCommand:
         self._progress.append(progress)
         self._has_news.set()
 
-    def end(self, task: "asyncio.Task[JsonObject]") -> None:
+    def end(self, task: asyncio.Task[JsonObject]) -> None:
         """Record the outcome of the command's task."""
         if not task.cancelled():
             try:
@@ -227,7 +225,7 @@ class ManagementService:
             self._intents,
         )
 
-    def _spawn(self, coroutine: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
+    def _spawn[T](self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = asyncio.create_task(coroutine)
         self._tasks.add(task)
         if self._is_stopping:

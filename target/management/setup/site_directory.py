@@ -137,7 +137,7 @@ def is_certificate_for(certificate: str, serial: str) -> bool:
     try:
         create_context(is_server=False, trusted=certificate)
         der = ssl.PEM_cert_to_DER_cert(certificate)
-    except (ValueError, TypeError, ssl.SSLError):
+    except ValueError, TypeError, ssl.SSLError:
         return False
     return certificate.count("-----BEGIN") == 1 and names_array(der, serial)
 

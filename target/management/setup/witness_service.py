@@ -54,7 +54,7 @@ class _Identity:
     pem: str
 
     @classmethod
-    def generate(cls, host: str, listen: str, port: int) -> "_Identity":
+    def generate(cls, host: str, listen: str, port: int) -> _Identity:
         made = generate_service_certificate("witness", host)
         secret = secrets.token_bytes(SERVICE_SECRET_BYTES)
         return cls(_Settings(host, listen, port, secret), made.certificate + made.private_key)
@@ -185,7 +185,7 @@ class WitnessDirectory:
     def _load_credentials(self, identity: _Identity) -> ServerCredentials:
         try:
             tls = create_context(is_server=True, own=KeyPair.split(identity.pem))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             raise self._damage() from None
         return ServerCredentials(tls, identity.token.password)
 

@@ -8,11 +8,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from storage_model.errors import UserError
 
-JsonObject: TypeAlias = dict[str, Any]
+type JsonObject = dict[str, Any]
 USE_LAST_CONFIGURATION = "start the array once with the volumes and pairs that it last had"
 
 
@@ -75,7 +75,7 @@ class StateConversion:
         """Return the data of a file, or None if it does not exist."""
         try:
             return self._contents[name] if name in self._contents else (self.path / name).read_bytes()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
 
     def list(self, directory: str) -> list[str]:

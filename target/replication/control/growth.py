@@ -193,7 +193,7 @@ class Growth:
                 self._logged_problem = self.problem
                 log.warning("pair %s: %s; retrying", replica.identity.name, self.problem)
             return False
-        except (PairRefused, LinkDown):
+        except PairRefused, LinkDown:
             return False  # another change of the pair, or a link loss, came first
         return True
 

@@ -116,7 +116,7 @@ class Handshake:
         self._replica.peer.on_disconnected()
         self._lu_sync.on_disconnected()
 
-    def continue_from(self, before: "Handshake") -> None:
+    def continue_from(self, before: Handshake) -> None:
         """Move the connection from the predecessor ``before`` to this replica, without a new handshake."""
         peer = before._replica.peer
         self.peer_pair = before.peer_pair

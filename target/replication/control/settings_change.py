@@ -154,7 +154,7 @@ class SettingsChange:
             await self.group.requests.request(
                 identity.name, request, lambda: self._is_commit_due() and self._can_commit()
             )
-        except (PairRefused, VolumeError):
+        except PairRefused, VolumeError:
             return False  # Requests has logged the cause
         return True
 

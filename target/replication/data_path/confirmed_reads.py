@@ -10,15 +10,13 @@ The S-VOL of a pair with a fence level confirms its reads too, because the P-VOL
 the acknowledged writes, so its CONFIRM neither waits for the P-VOL's writes nor makes them yield.
 """
 
-from __future__ import annotations
-
 from asyncio import Future
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from operator import itemgetter
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from storage_model.pair.record import PairRefused
 from storage_model.pair.states import PairRole, PairState, Refusal
@@ -38,8 +36,6 @@ _MAX_CONFIRMS_IN_FLIGHT = 32
 _MIN_READS_TO_SEND_AT_ONCE = 8
 """The number of reads at which a CONFIRM is sent at once, so that the peer replies while this array parses more."""
 _LENGTH = itemgetter(1)
-
-T = TypeVar("T")
 
 
 class _Batch:
@@ -61,7 +57,9 @@ class ConfirmedReads:
         self._unsent: deque[_Batch] = deque()  # batches whose CONFIRM has not been sent yet
         self._in_flight = 0
 
-    async def read(self, source: Callable[[int, int], Awaitable[T]], offset_bytes: int, length_bytes: int) -> T | None:
+    async def read[T](
+        self, source: Callable[[int, int], Awaitable[T]], offset_bytes: int, length_bytes: int
+    ) -> T | None:
         """Read a byte range of the local replica by calling ``source``, and check that the result is not stale.
 
         The check normally asks the peer whether the pair is still in PAIR in the same epoch. Return None if the check

@@ -325,6 +325,6 @@ class CommandForwarder:
         self._unit.abort_forwarded()
 
 
-def _set_reply(future: "asyncio.Future[Frame | LinkDown]", reply: Frame | LinkDown) -> None:
+def _set_reply(future: asyncio.Future[Frame | LinkDown], reply: Frame | LinkDown) -> None:
     if not future.done():  # the command may have been cancelled, or completed by its replicated write
         future.set_result(reply)

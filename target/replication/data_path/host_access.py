@@ -9,8 +9,6 @@ command at once, and dm-multipath retries it on another path. Linux retries 04/0
 RESERVATION CONFLICT and DATA PROTECT to the application.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum
 from typing import TYPE_CHECKING, NamedTuple
@@ -274,7 +272,7 @@ async def check_ready(replica: Replica) -> None:
             await check_up_to_date(replica)
         except PairRefused as refused:
             raise unconfirmed_path_error(refused) from None
-        except (NotReady, HoldTimedOut):
+        except NotReady, HoldTimedOut:
             raise path_unavailable() from None
 
     # A closed gate is a pair change in progress, after which the replica may be readable again.

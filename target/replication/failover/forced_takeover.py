@@ -32,7 +32,7 @@ from target.replication.replica.replica_group import ReplicaGroup
 
 log = logging.getLogger("pairvol.pair")
 
-ReadRegister = Callable[[str], Awaitable[str | None]]
+type ReadRegister = Callable[[str], Awaitable[str | None]]
 
 _UNFORCED = "unforced "
 """The prefix of an entry without a forced operation. It is part of the format of the logs at the witness."""
@@ -57,7 +57,7 @@ class _Entry(NamedTuple):
     has_writes: bool = False
 
     @classmethod
-    def parse(cls, text: str) -> "_Entry":
+    def parse(cls, text: str) -> _Entry:
         serial, _, forced_at = text.removeprefix(_UNFORCED).removesuffix(_WRITTEN).rpartition(" ")
         return cls(serial, int(forced_at), text.endswith(_WRITTEN))
 

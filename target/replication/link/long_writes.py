@@ -93,7 +93,7 @@ class LongWriteWindow:
         self._seen_commands = self._count_neighbour_commands()
         self._yield_bytes = 0
 
-    def transfer(self, link: Transfer) -> "YieldingTransfer":
+    def transfer(self, link: Transfer) -> YieldingTransfer:
         """Return a context manager for one long write, whose pieces wait for the window and then for ``link``."""
         self._tickets += 1
         return YieldingTransfer(self, link, self._tickets)
@@ -105,11 +105,11 @@ class LongWriteWindow:
 
     # Called by YieldingTransfer
 
-    def enqueue(self, transfer: "YieldingTransfer") -> None:
+    def enqueue(self, transfer: YieldingTransfer) -> None:
         """Add ``transfer`` to the queue. It keeps its place for all of its pieces."""
         insort(self._waiting, transfer, key=attrgetter("ticket"))
 
-    def withdraw(self, transfer: "YieldingTransfer") -> None:
+    def withdraw(self, transfer: YieldingTransfer) -> None:
         """Remove ``transfer`` from the queue or, if it was admitted, remove its piece from the window."""
         if not transfer.admitted.is_set():
             self._waiting.remove(transfer)
@@ -198,7 +198,7 @@ class YieldingTransfer:
         self.admitted = Event()
         self.admitted.set()
 
-    def __enter__(self) -> "YieldingTransfer":
+    def __enter__(self) -> YieldingTransfer:
         return self
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:

@@ -10,7 +10,7 @@ an earlier one completes, up to ``QUEUED_FLUSH_FACTOR`` times its limit.
 import itertools
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from storage_model.pair.timeouts import (
     DISPENSABLE_REQUEST_STALL_SECONDS,
@@ -19,9 +19,6 @@ from storage_model.pair.timeouts import (
 )
 from storage_model.protocol.link_frames import Frame, FrameType
 from target.runtime.disk_work import DiskWork
-
-Connection = TypeVar("Connection")
-
 
 # Enum lookups are slow in Python 3.11.
 _READ = DiskWork.READ
@@ -34,7 +31,7 @@ _DISK_WORK = {
 
 
 @dataclass(slots=True)
-class PeerRequest(Generic[Connection]):
+class PeerRequest[Connection]:
     """An unanswered request. ``request`` is the ID that the peer gave it, and ``pair`` the LDEV number."""
 
     connection: Connection
@@ -56,7 +53,7 @@ class _Progress(NamedTuple):
     latest_at: float
 
 
-class PeerRequests(Generic[Connection]):
+class PeerRequests[Connection]:
     """The unanswered requests of all connections, by a local ID. Times are in seconds of ``clock``.
 
     Both predicates take an LDEV number. ``is_dispensable`` means that the peer can continue without that replica, and

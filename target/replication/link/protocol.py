@@ -60,7 +60,7 @@ class LinkFailed:
     """The peer's HELLO, if either array refuses the identity of the other."""
 
 
-LinkEvent = LinkOpened | Frame | LinkFailed
+type LinkEvent = LinkOpened | Frame | LinkFailed
 """An event from ``LinkProtocol``. A ``Frame`` is a request, answer or notification for the caller to handle."""
 
 

@@ -23,11 +23,11 @@ log = logging.getLogger("pairvol.link")
 MAX_RUNNING_CALLS = 256
 """The limit for calls with a reply. Notifications have twice this limit, because their sender cannot repeat them."""
 
-RpcHandler = Callable[["RpcConnection", str, JsonObject], Awaitable[JsonObject]]
+type RpcHandler = Callable[[RpcConnection, str, JsonObject], Awaitable[JsonObject]]
 """A function that executes the peer's call of a method with its arguments. A UserError is returned to the caller."""
 
 
-async def reject_call(connection: "RpcConnection", method: str, arguments: JsonObject) -> JsonObject:
+async def reject_call(connection: RpcConnection, method: str, arguments: JsonObject) -> JsonObject:
     """The handler of an array that has no management service. Raises UserError."""
     raise UserError("management commands are not available at the peer", fix="wait until the peer has started")
 

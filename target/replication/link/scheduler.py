@@ -58,7 +58,7 @@ class LinkScheduler:
         """Undo a successful :meth:`try_admit`, because the data will not be sent."""
         self.on_sent(length_bytes)
 
-    def transfer(self, pair: str, traffic: Traffic) -> "Transfer":
+    def transfer(self, pair: str, traffic: Traffic) -> Transfer:
         """Return a context manager for the bulk data of one operation of the pair named ``pair``."""
         return Transfer(self, (pair, traffic))
 
@@ -99,7 +99,7 @@ class LinkScheduler:
 
     # Called by Transfer
 
-    def enqueue(self, transfer: "Transfer") -> None:
+    def enqueue(self, transfer: Transfer) -> None:
         """Admit ``transfer`` at once, or add it to its queue. A transfer keeps its place for all of its pieces."""
         window = self._window
         if window is None or (not self._waiting_count and self._unsent_bytes < window.free_bytes):
@@ -114,7 +114,7 @@ class LinkScheduler:
         heappush(queue.waiting, (transfer.ticket, transfer))
         self._waiting_count += 1
 
-    def withdraw(self, transfer: "Transfer") -> None:
+    def withdraw(self, transfer: Transfer) -> None:
         """Remove ``transfer`` from its queue or, if it was admitted, end its reservation."""
         if not transfer.admitted.is_set():
             waiting = self._queues[transfer.key].waiting
@@ -127,7 +127,7 @@ class LinkScheduler:
             self._unsent_bytes = min(self._unsent_bytes, self._admitted_bytes)
             transfer.reserved_bytes = 0
 
-    def _grant(self, transfer: "Transfer") -> None:
+    def _grant(self, transfer: Transfer) -> None:
         if self._window is not None:
             if transfer.is_divisible:
                 transfer.length_bytes = min(transfer.length_bytes, self._window.piece_bytes)
@@ -148,7 +148,7 @@ class Transfer:
         self.admitted = Event()
         self.admitted.set()
 
-    def __enter__(self) -> "Transfer":
+    def __enter__(self) -> Transfer:
         return self
 
     def __exit__(self, *_: object) -> None:

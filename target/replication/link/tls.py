@@ -42,7 +42,7 @@ class LinkTls:
     trusted: tuple[bytes, ...]
 
     @classmethod
-    def from_pem(cls, own: KeyPair, trusted: str, *, is_pinned: bool = False) -> "LinkTls":
+    def from_pem(cls, own: KeyPair, trusted: str, *, is_pinned: bool = False) -> LinkTls:
         """Load an array's credentials, and the certificates that it accepts. Raises ssl.SSLError or ValueError."""
         client_context = create_context(is_server=False, own=own, trusted=trusted)
         server_context = create_context(is_server=True, own=own, trusted=trusted)

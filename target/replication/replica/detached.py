@@ -3,14 +3,11 @@
 from asyncio import Event
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext
-from typing import TypeVar
 
 from storage_model.nexus import ITNexus
 from storage_model.volume import Buffer
 from target.catalog.tuning import NO_TUNING, Tuning
 from target.scsi.unit.activity import ArrayActivity, UnitActivity, VolumeActivity
-
-T = TypeVar("T")
 
 
 class Detached:
@@ -94,5 +91,5 @@ class Detached:
     async def on_data_lost(self, reason: str, *, is_suspected: bool) -> None:
         return
 
-    async def run_in_thread(self, work: Callable[[], T], /) -> T:
+    async def run_in_thread[T](self, work: Callable[[], T], /) -> T:
         return work()

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from target.replication.replica.replica import Replica
 
 
-def has_unsynced_data(replica: "Replica") -> bool:
+def has_unsynced_data(replica: Replica) -> bool:
     """Return True if the dirty bitmap shows that this replica may have data that the peer lacks.
 
     Out-of-sync regions always count. If the last copy did not reach PAIR, regions that were mirrored but not
@@ -19,7 +19,7 @@ def has_unsynced_data(replica: "Replica") -> bool:
     return len(replica.dirty) > 0 or (not replica.record.was_in_sync and replica.dirty.has_unflushed)
 
 
-def has_unmirrored_writes(replica: "Replica") -> bool:
+def has_unmirrored_writes(replica: Replica) -> bool:
     """Return True if this replica has acknowledged writes that were not sent to the peer.
 
     After a fault in PAIR the dirty bits cannot show this, because a crash also leaves mirrored regions dirty.
@@ -40,7 +40,7 @@ def has_unmirrored_writes(replica: "Replica") -> bool:
     return has_unsynced_data(replica)
 
 
-def has_superseded_writes(replica: "Replica") -> bool:
+def has_superseded_writes(replica: Replica) -> bool:
     """Return True if the peer took over, but this replica has acknowledged writes that the peer lacks (split brain).
 
     Those writes are never merged into the peer's replica.
@@ -48,12 +48,12 @@ def has_superseded_writes(replica: "Replica") -> bool:
     return replica.record.committed.superseded == replica.identity.serial and has_unmirrored_writes(replica)
 
 
-def is_split_brain(replica: "Replica") -> bool:
+def is_split_brain(replica: Replica) -> bool:
     """Return True while this array knows that the two replicas cannot be reconciled."""
     return replica.peer.saw_split_brain and (bool(replica.record.committed.superseded) or not replica.is_connected)
 
 
-def may_lose_writes(replica: "Replica") -> bool:
+def may_lose_writes(replica: Replica) -> bool:
     """Return True if a resync to this replica may discard acknowledged writes, so that its plan has a loss."""
     may_have_own_data = replica.record.committed.s_vol_writable or replica.is_quarantined
     is_plain_s_vol = replica.role is PairRole.S_VOL and not may_have_own_data
@@ -62,7 +62,7 @@ def may_lose_writes(replica: "Replica") -> bool:
     return has_unsynced_data(replica)
 
 
-def needs_new_wwid(replica: "Replica", source: Side) -> bool:
+def needs_new_wwid(replica: Replica, source: Side) -> bool:
     """Return True if a resync from ``source`` would give the pair a new WWID. The leader's result is decisive."""
     has_diverged = is_split_brain(replica) or has_superseded_writes(replica)
     return request.needs_new_wwid(
@@ -70,12 +70,12 @@ def needs_new_wwid(replica: "Replica", source: Side) -> bool:
     )
 
 
-def is_half_copied(replica: "Replica") -> bool:
+def is_half_copied(replica: Replica) -> bool:
     """Return True if an operator has forced the data of an unfinished copy into use, and this replica has that data."""
     return replica.record.has_half_copy(replica.identity.serial)
 
 
-def can_verify(replica: "Replica") -> bool:
+def can_verify(replica: Replica) -> bool:
     """Return True if the replicas must be equal outside the dirty regions: in PAIR, or for a split quorum disk."""
     is_split_quorum = replica.identity.is_won_by_claim and replica.state is PairState.PSUS
     record = replica.record
@@ -83,6 +83,6 @@ def can_verify(replica: "Replica") -> bool:
     return replica.state is PairState.PAIR or (is_split_quorum and is_intact and replica.is_connected)
 
 
-def has_dirty_mismatch(replica: "Replica") -> bool:
+def has_dirty_mismatch(replica: Replica) -> bool:
     """Return True if a resync would copy a region in which a verify has found different data."""
     return any(replica.dirty.has_dirty(start, end - start) for start, end in replica.record.mismatches)

@@ -7,9 +7,9 @@ therefore hardly depends on the number of operations in flight. Waiting requests
 from asyncio import Event
 from bisect import bisect_right
 from collections.abc import Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
-Extents: TypeAlias = Sequence[tuple[int, int]]
+type Extents = Sequence[tuple[int, int]]
 """The offset and length of each extent, in bytes. No length is 0."""
 
 

@@ -12,12 +12,12 @@ if TYPE_CHECKING:
     from target.replication.replica.replica import Replica
 
 
-def get_protection(replica: "Replica") -> Protection:
+def get_protection(replica: Replica) -> Protection:
     """Return whether a failover of this pair would succeed now, or else the reason why not."""
     return derive_protection(replica, replica.group.get_protection())
 
 
-def derive_protection(replica: "Replica", of_group: Protection) -> Protection:
+def derive_protection(replica: Replica, of_group: Protection) -> Protection:
     """Return the pair's protection, given that of the group, which takes a pass over all its pairs."""
     if replica.role is PairRole.SMPL or not replica.has_auto_failover:
         return Protection.NONE
@@ -32,7 +32,7 @@ def derive_protection(replica: "Replica", of_group: Protection) -> Protection:
     return Protection.ARBITER_PENDING if of_group is Protection.PROTECTED else of_group
 
 
-def awaits_arbiter(replica: "Replica") -> bool:
+def awaits_arbiter(replica: Replica) -> bool:
     """Return True in PAIR until the first arbiter is committed.
 
     An active/passive pair does not wait for that while its group cannot have an arbiter, for example in Figure 10.
@@ -44,18 +44,18 @@ def awaits_arbiter(replica: "Replica") -> bool:
     )
 
 
-def awaits_handshake(replica: "Replica") -> bool:
+def awaits_handshake(replica: Replica) -> bool:
     """Return True for a P-VOL that is fenced only because of a restart (``storage_model.pair.restart``)."""
     serial = replica.identity.serial
     return replica.record.awaits_handshake(serial) and not replica.record.is_stale(serial)
 
 
-def is_isolated(replica: "Replica") -> bool:
+def is_isolated(replica: Replica) -> bool:
     """Return True if the array cannot write to its state directory, and the peer can take over the pair."""
     return replica.group.is_isolated and replica.is_failover_ready
 
 
-def is_standalone(replica: "Replica") -> bool:
+def is_standalone(replica: Replica) -> bool:
     """Return True for the P-VOL of a pair with automatic failover that serves hosts alone after losing the peer.
 
     It commits pair changes without the peer's vote.
@@ -64,14 +64,14 @@ def is_standalone(replica: "Replica") -> bool:
     return replica.has_auto_failover and is_serving and not replica.is_connected and not replica.group.is_partitioned
 
 
-def accepts_unmirrored_writes(replica: "Replica") -> bool:
+def accepts_unmirrored_writes(replica: Replica) -> bool:
     """Return True for a suspended P-VOL that accepts writes regardless of the S-VOL's state."""
     if replica.role is not PairRole.P_VOL or replica.current.write is not WriteMode.LOCAL:
         return False
     return replica.state is PairState.PSUS or replica.record.effective_fence is FenceLevel.NEVER
 
 
-def next_standalone_epoch(replica: "Replica") -> int:
+def next_standalone_epoch(replica: Replica) -> int:
     """Return the epoch number to use for a pair change that this array commits without the peer.
 
     It exceeds the local committed and prepared epochs, and any epoch that the peer has reported in a split brain.
@@ -79,6 +79,6 @@ def next_standalone_epoch(replica: "Replica") -> int:
     return max(next_unused_epoch(replica.record), replica.peer.diverged_epoch + 1)
 
 
-def get_precedence(replica: "Replica") -> Precedence:
+def get_precedence(replica: Replica) -> Precedence:
     """Return the rank of this array if both arrays have continued alone."""
     return compute_precedence(replica.record.committed, replica.record.forced_at, replica.identity.serial)

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from target.replication.replica.replica import Replica
 
 
-async def flush(replica: "Replica") -> None:
+async def flush(replica: Replica) -> None:
     """Flush the local volume only. A VolumeError is passed to :func:`handle_disk_error` and then raised."""
     try:
         await replica.saving.clean.flush(replica.record, replica.watched_disk.flush)
@@ -24,7 +24,7 @@ async def flush(replica: "Replica") -> None:
         replica.group.send_status()
 
 
-async def rewrite_if_lost(replica: "Replica", offset_bytes: int, data: Buffer) -> None:
+async def rewrite_if_lost(replica: Replica, offset_bytes: int, data: Buffer) -> None:
     """Write ``data``, which a copy has just read, back to the local disk if that disk once lost writes.
 
     After a failed write-back, data may exist only in clean pages of the page cache; rewriting makes it durable.
@@ -35,7 +35,7 @@ async def rewrite_if_lost(replica: "Replica", offset_bytes: int, data: Buffer) -
         await replica.volume.write(offset_bytes, data)
 
 
-async def handle_disk_error(replica: "Replica", error: VolumeError) -> None:
+async def handle_disk_error(replica: Replica, error: VolumeError) -> None:
     """Stop mirroring after a local disk error, and record the disk as failed if it lost acknowledged writes.
 
     The loss is saved first, because an operator can force a takeover at either array once the pair is in PSUE.
@@ -68,7 +68,7 @@ async def handle_disk_error(replica: "Replica", error: VolumeError) -> None:
         replica.group.send_status()
 
 
-def raise_if_failing_over(replica: "Replica", error: VolumeError) -> None:
+def raise_if_failing_over(replica: Replica, error: VolumeError) -> None:
     """Raise InTransition instead of ``error`` if the peer is about to take over from the failed local disk."""
     is_handing_over = replica.disk_health.has_fault and (replica.is_failover_ready or replica.group.is_yielding)
     if is_handing_over or failover_state.is_isolated(replica):

@@ -79,7 +79,7 @@ class OwnerNexus:
         """Return the host of :meth:`return_fence` if that applies to ``record``, or else ""."""
         return self._returned.get((record.committed.epoch, record.state in MIRRORED_STATES), "")
 
-    def continue_from(self, before: "OwnerNexus") -> None:
+    def continue_from(self, before: OwnerNexus) -> None:
         """Keep the nexus that acted for the owner in ``before``, which this object replaces."""
         self.current = before.current
 

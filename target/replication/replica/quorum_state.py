@@ -17,31 +17,31 @@ if TYPE_CHECKING:
 log = logging.getLogger("pairvol.pair")
 
 
-def get_owner(replica: "Replica") -> Owner | None:
+def get_owner(replica: Replica) -> Owner | None:
     """Return the owner of the quorum volume: by a committed claim or, if active/active, by its SCSI-2 reservation."""
     return replica.record.committed.owner or replica.owner.reserve_holder
 
 
-def is_armed(replica: "Replica") -> bool:
+def is_armed(replica: Replica) -> bool:
     """Return True for a quorum volume that shows PSUS and has no owner, so that the next RESERVE races."""
     is_contestable = replica.identity.is_won_by_claim and replica.record.visible_state is PairState.PSUS
     return is_contestable and get_owner(replica) is None
 
 
-def awaits_arming(replica: "Replica") -> bool:
+def awaits_arming(replica: Replica) -> bool:
     """Return True for a quorum disk without an owner that is armed as soon as its running copy ends."""
     return replica.record.committed.should_arm and (
         replica.state is PairState.COPY or failover_state.awaits_arbiter(replica)
     )
 
 
-def format_state(replica: "Replica") -> str:
+def format_state(replica: Replica) -> str:
     """Return the name of the pair state in the result of a command."""
     is_contestable = replica.identity.is_won_by_claim and replica.record.visible_state is PairState.PSUS
     return ARMED if is_contestable else replica.state.label
 
 
-def can_arbitrate_alone(replica: "Replica") -> bool:
+def can_arbitrate_alone(replica: Replica) -> bool:
     """Return True if this array commits the claims, releases and arming of a quorum disk without the peer's vote.
 
     It has won the tiebreak, was handed the group, or has taken over by force. The peer may be connected, for
@@ -61,7 +61,7 @@ def can_arbitrate_alone(replica: "Replica") -> bool:
     return replica.is_member and all(map(_is_left_to_this_array, replica.group.members))
 
 
-def _is_left_to_this_array(member: "Replica") -> bool:
+def _is_left_to_this_array(member: Replica) -> bool:
     """Return True if ``member`` was suspended in sync, under an arbiter, or has all data and a connected peer."""
     if not member.has_auto_failover or member.state is not PairState.PSUE:
         return False
@@ -69,7 +69,7 @@ def _is_left_to_this_array(member: "Replica") -> bool:
     return record.was_in_sync or (member.is_connected and not record.may_lack_data(member.identity.serial))
 
 
-def set_reserve_holder(replica: "Replica", holder: Owner | None) -> None:
+def set_reserve_holder(replica: Replica, holder: Owner | None) -> None:
     """Note the holder of the replicated SCSI-2 reservation, and report a quorum volume's change of owner."""
     before = replica.owner.reserve_holder
     if replica.identity.is_quorum and holder != before:

@@ -30,18 +30,18 @@ if TYPE_CHECKING:
 log = logging.getLogger("pairvol.pair")
 
 
-async def persist(replica: "Replica") -> None:
+async def persist(replica: Replica) -> None:
     """Save the pair record if it has a change that applies in memory only. Raises VolumeError."""
     await replica.save(lambda record: record)
 
 
-async def save_copy_done(replica: "Replica", epoch: int) -> bool:
+async def save_copy_done(replica: Replica, epoch: int) -> bool:
     """Durably change COPY to PAIR if the pair is still in ``epoch``. Return True if it is in PAIR in that epoch."""
     await replica.save(lambda record: transition_in_epoch(record, epoch, (PairState.COPY,), PairState.PAIR))
     return replica.state is PairState.PAIR and replica.record.committed.epoch == epoch
 
 
-async def save_quarantined(replica: "Replica", serials: Collection[str], *, equal: bool | None = None) -> None:
+async def save_quarantined(replica: Replica, serials: Collection[str], *, equal: bool | None = None) -> None:
     """Durably quarantine the replicas at the arrays ``serials``.
 
     If the peer is newly among them, all regions become dirty, because it may lack any of them. ``equal``, if given,
@@ -62,7 +62,7 @@ async def save_quarantined(replica: "Replica", serials: Collection[str], *, equa
     )
 
 
-async def save_state_rollback(replica: "Replica", *, equal: bool | None = None) -> None:
+async def save_state_rollback(replica: Replica, *, equal: bool | None = None) -> None:
     """Durably record that this array's state was found to be older than before, so that its store may be too."""
     if not replica.is_quarantined:
         await replica.store.on_data_lost(
@@ -71,7 +71,7 @@ async def save_state_rollback(replica: "Replica", *, equal: bool | None = None) 
     await save_quarantined(replica, {replica.identity.serial}, equal=equal)
 
 
-async def save_record_lost(replica: "Replica", evidence: str, *, is_replacement: bool = False) -> None:
+async def save_record_lost(replica: Replica, evidence: str, *, is_replacement: bool = False) -> None:
     """Stop serving the volume if its record is blank, because ``evidence`` shows that the pair was created.
 
     ``is_replacement`` means that the peer has accepted this array in place of a lost one, so no record is expected.
@@ -89,7 +89,7 @@ async def save_record_lost(replica: "Replica", evidence: str, *, is_replacement:
         )
 
 
-async def yield_to_peer(replica: "Replica", reason: str) -> None:
+async def yield_to_peer(replica: Replica, reason: str) -> None:
     """Stop serving hosts from a suspended P-VOL, because the peer has precedence. The data stays.
 
     If this array had taken over too, the replica is saved as quarantined, so it stays offline until an operator
@@ -106,7 +106,7 @@ async def yield_to_peer(replica: "Replica", reason: str) -> None:
         await replica.save(lambda record: fence_record(record, replica.identity.peer_serial), must_be_durable=False)
 
 
-async def save_ahead(replica: "Replica", serial: str) -> None:
+async def save_ahead(replica: Replica, serial: str) -> None:
     """Record that the replica at the array ``serial`` has writes that the other replica lacks.
 
     For the local replica this must be durable before such a write is acknowledged, so it raises VolumeError.
@@ -121,7 +121,7 @@ async def save_ahead(replica: "Replica", serial: str) -> None:
         await replica.save(change, must_be_durable=is_local)
 
 
-async def save_lost_writes(replica: "Replica", serials: Collection[str]) -> bool:
+async def save_lost_writes(replica: Replica, serials: Collection[str]) -> bool:
     """Record that the disks of the arrays ``serials`` lost acknowledged writes. Return True if any loss is new."""
     added: list[str] = []
 
@@ -143,7 +143,7 @@ async def save_lost_writes(replica: "Replica", serials: Collection[str]) -> bool
     return bool(added)
 
 
-async def save_repaired(replica: "Replica", serial: str) -> None:
+async def save_repaired(replica: Replica, serial: str) -> None:
     """Record that hosts have rewritten all blocks that the disk of the array ``serial`` had lost."""
     if serial in replica.record.disk_failed:
         log.info(
@@ -153,7 +153,7 @@ async def save_repaired(replica: "Replica", serial: str) -> None:
 
 
 async def save_mismatches(
-    replica: "Replica",
+    replica: Replica,
     compute: Callable[[PairRecord], Extents],
     *,
     changed_stores: Collection[str] = (),
@@ -172,7 +172,7 @@ async def save_mismatches(
     await replica.save(change, must_be_durable=must_be_durable)
 
 
-async def resolve_half_copy(replica: "Replica") -> None:
+async def resolve_half_copy(replica: Replica) -> None:
     """Durably allow snapshots and backups again, because an operator has accepted or restored the data."""
     if replica.record.kept_half_copy_at:
         await replica.save(lambda record: replace(record, kept_half_copy_at=""))
@@ -180,12 +180,12 @@ async def resolve_half_copy(replica: "Replica") -> None:
         await replica.save(lambda record: replace(record, is_half_copy_resolved=True))
 
 
-async def save_pending_restore(replica: "Replica", pending: PendingRestore) -> None:
+async def save_pending_restore(replica: Replica, pending: PendingRestore) -> None:
     """Durably set ``PairRecord.pending_restore`` of a suspended P-VOL. The caller holds ``change_lock``."""
     await replica.save(lambda record: replace(record, pending_restore=pending))
 
 
-async def save_grown(replica: "Replica", size_bytes: int, is_allowed: Callable[[], bool] = lambda: True) -> None:
+async def save_grown(replica: Replica, size_bytes: int, is_allowed: Callable[[], bool] = lambda: True) -> None:
     """Durably enlarge a suspended pair without an epoch, if ``is_allowed`` returns True when the save starts.
 
     The caller holds ``change_lock``.
@@ -200,7 +200,7 @@ async def save_grown(replica: "Replica", size_bytes: int, is_allowed: Callable[[
     await replica.save(change)
 
 
-async def save_withdrawn(replica: "Replica", *, must_be_durable: bool = True) -> None:
+async def save_withdrawn(replica: Replica, *, must_be_durable: bool = True) -> None:
     """Save the list of nexuses that have withdrawn their claim to own the quorum volume, if the list has changed.
 
     If it has not, return at once, without waiting for another save of the pair record.

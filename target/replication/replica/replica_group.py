@@ -249,7 +249,7 @@ class ReplicaGroup(dict[str, Replica]):
         """Return the status of the resync image of ``replica``, if it has one or has lost one."""
         return None if self.images is None else self.images.describe(replica)
 
-    def make_detached(self, replica: Replica) -> "ReplicaGroup":
+    def make_detached(self, replica: Replica) -> ReplicaGroup:
         """Return a group without a tiebreak that has only ``replica``, which a successor is about to replace here."""
         group = ReplicaGroup(self.name, self._store, self.now, self._listener, self._configured)
         group.sites = self.sites
@@ -260,18 +260,18 @@ class ReplicaGroup(dict[str, Replica]):
         """Return the current records of ``pairs``, in lock order."""
         return {pair: replica.record for pair, replica in self.items() if pair in pairs}
 
-    def lock(self, pairs: Collection[str]) -> "NestedContexts":
+    def lock(self, pairs: Collection[str]) -> NestedContexts:
         """Return a context manager that locks ``pairs`` against other pair changes, by holding their change locks."""
         return NestedContexts([replica.change_lock for pair, replica in self.items() if pair in pairs])
 
-    def quiesce(self, pairs: Iterable[str]) -> "ClosedGates":
+    def quiesce(self, pairs: Iterable[str]) -> ClosedGates:
         """Return a context manager that blocks new host writes to ``pairs`` and waits for those in flight to end.
 
         It closes the host write gates, which also pauses the copy between the replicas.
         """
         return ClosedGates([self[pair].host_gate for pair in pairs if pair in self])
 
-    def lock_and_quiesce(self, pairs: Collection[str]) -> "NestedContexts":
+    def lock_and_quiesce(self, pairs: Collection[str]) -> NestedContexts:
         """Return a context manager that locks ``pairs`` against other pair changes, then quiesces their host writes."""
         return NestedContexts([self.lock(pairs), self.quiesce(pairs)])
 

@@ -12,8 +12,8 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from target.replication.replica.unreadable import UnreadableBlocks
 from target.runtime.pacer import Pacer
 
-Sleep = Callable[[float], Awaitable[None]]
-Clock = Callable[[], float]
+type Sleep = Callable[[float], Awaitable[None]]
+type Clock = Callable[[], float]
 
 MAX_CREDIT_SECONDS = 0.25
 """The size of the token bucket, in seconds at the full rate. It lets a copy catch up after a slow chunk."""
@@ -71,7 +71,7 @@ class Throttle:
             self._tokens -= count
         return True
 
-    def with_rate(self, bytes_per_second: int) -> "Throttle":
+    def with_rate(self, bytes_per_second: int) -> Throttle:
         """Return a new throttle with the given rate and the same clock."""
         return Throttle(bytes_per_second, self.clock, self.sleep)
 

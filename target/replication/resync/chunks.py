@@ -16,7 +16,7 @@ class Chunk:
     data: Sequence[int]
     """The regions that were allocated at the time of the scan, in ascending order."""
 
-    def split(self, data_regions: int) -> tuple["Chunk", "Chunk"]:
+    def split(self, data_regions: int) -> tuple[Chunk, Chunk]:
         """Return the longest start that has at most ``data_regions`` regions of data, and the rest."""
         data = self.data[data_regions:]
         stop = data[0] if data else self.regions.stop

@@ -26,7 +26,6 @@ from asyncio import Event, TaskGroup, wait
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
 
 from storage_model.event_marks import STEP
 from storage_model.pair.digests import BLOCK_BYTES, DIGEST_BYTES, SPAN_REGIONS
@@ -59,7 +58,6 @@ from target.snapshots.snapshot_volume import has_snapshots
 
 log = logging.getLogger("pairvol.pair")
 
-T = TypeVar("T")
 
 CHUNK_REGIONS = 16
 """The maximum number of regions with data in a chunk (1 MiB). A host write waits for at most one such chunk."""
@@ -276,7 +274,7 @@ class CopyTask:
         self._next_region = regions[-1] + 1
         return regions
 
-    async def _run_locked(self, regions: list[int], step: Callable[[list[int]], Awaitable[T]]) -> T | None:
+    async def _run_locked[T](self, regions: list[int], step: Callable[[list[int]], Awaitable[T]]) -> T | None:
         """Lock ``regions``, and run ``step`` on those that are still out of sync. Suspend the pair on an error.
 
         Return the result of ``step``, or None if it has failed or was not needed.

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, 
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from storage_model.errors import UserError
 from storage_model.pair.agreement import EpochsByPair, RecordsByPair
@@ -38,14 +38,13 @@ from target.snapshots.array_snapshots import ArraySnapshots
 
 log = logging.getLogger("pairvol.pair")
 
-_T = TypeVar("_T")
 
 _CHANGE_QUERY_SECONDS = 0.5
 """The time that a commit waits for the list of an image's changes. Ceph must query every object of the volume."""
 _ROOM_QUERY_SECONDS = 1.0
 """The time after which the room for an image counts as unknown, because its file system does not respond."""
 
-_Assignments = dict[str, tuple[int, str]]
+type _Assignments = dict[str, tuple[int, str]]
 """The new ``image`` and ``image_problem`` of pair records, by pair name."""
 
 
@@ -282,12 +281,12 @@ class ResyncImages:
 
         return await self._query(measure(), _ROOM_QUERY_SECONDS, default=UNLIMITED_BYTES)
 
-    async def _query(self, query: Coroutine[None, None, _T], seconds: float, *, default: _T) -> _T:
+    async def _query[T](self, query: Coroutine[None, None, T], seconds: float, *, default: T) -> T:
         """Return the result of ``query``, or ``default`` if it fails or takes more than ``seconds``."""
         task = create_task(query)
         try:
-            return cast(_T, await self._wait_for(task, seconds))
-        except (TimeoutError, UserError, VolumeError):
+            return cast(T, await self._wait_for(task, seconds))
+        except TimeoutError, UserError, VolumeError:
             return default
         finally:
             task.cancel()

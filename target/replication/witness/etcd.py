@@ -147,7 +147,7 @@ def _parsing() -> Iterator[None]:
     """Turn the errors that a malformed response causes into StoreUnreachable."""
     try:
         yield
-    except (LookupError, TypeError, ValueError, AttributeError):
+    except LookupError, TypeError, ValueError, AttributeError:
         raise StoreUnreachable(NOT_ETCD_MESSAGE) from None
 
 

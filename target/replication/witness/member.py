@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
-from typing import Any, TypeAlias
+from typing import Any
 
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
@@ -31,7 +31,8 @@ from target.replication.witness.store import StoreUnreachable, WitnessEndpoint
 
 _NUMERIC = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
 
-Document: TypeAlias = dict[str, Any]
+# Not a `type` statement, because it is passed where a class is expected.
+Document = dict[str, Any]
 
 NOT_ETCD_MESSAGE = "the response is not from etcd 3.4 or later"
 _MAX_RESPONSE_BYTES = 2 << 20

@@ -186,7 +186,7 @@ class _CounterRecord(NamedTuple):
     link: int = 0
 
     @classmethod
-    def parse(cls, found: Record) -> "_CounterRecord":
+    def parse(cls, found: Record) -> _CounterRecord:
         """Return the numbers of ``found``, or zeros if it is absent, false or a retirement."""
         witness, _, link = (found.text or "").partition("/")
         return cls(int(witness), int(link)) if witness.isdecimal() and link.isdecimal() else cls()

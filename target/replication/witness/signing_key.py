@@ -46,7 +46,7 @@ def _find_author(key: str, value: str) -> str | None:
         proof = b64decode(suffix, validate=True)
         public_key = proof[:_PUBLIC_KEY_BYTES]
         Ed25519PublicKey.from_public_bytes(public_key).verify(proof[_PUBLIC_KEY_BYTES:], _encode_message(key, text))
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return None
     return _derive_identity(public_key)
 

@@ -3,12 +3,10 @@
 from asyncio import create_task
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from storage_model.options.address import format_address
 from target.runtime.background_tasks import BackgroundTasks
-
-T = TypeVar("T")
 
 
 class StoreUnreachable(Exception):
@@ -157,7 +155,7 @@ class ReplaceableWitness:
         """Set ``key`` to ``value`` if it is absent and the key ``guard`` has the value ``expected``, atomically."""
         return await self._request(lambda client: client.create_guarded(key, value, guard, expected))
 
-    async def _request(self, send: Callable[[WitnessClient], Awaitable[T]]) -> T:
+    async def _request[T](self, send: Callable[[WitnessClient], Awaitable[T]]) -> T:
         if not self._has_address():
             raise StoreUnreachable("not contacted until this site has one of its addresses")
 

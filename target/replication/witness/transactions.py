@@ -10,7 +10,7 @@ from collections import ChainMap
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Any, TypeAlias
+from typing import Any
 
 from storage_model.quoting import quote
 
@@ -22,7 +22,7 @@ A nested transaction may use only the part of this limit that its parent has not
 MAX_READ_BYTES = 4 << 20
 """The limit for the keys and values in one response."""
 
-Document: TypeAlias = dict[str, Any]
+type Document = dict[str, Any]
 
 
 class Code(IntEnum):
@@ -60,11 +60,11 @@ class _Put:
 class _Transaction:
     expected: list[tuple[bytes, bytes | None]]
     """Keys and the values they must have; None means that the key must be absent."""
-    success: list["_Operation"]
-    failure: list["_Operation"]
+    success: list[_Operation]
+    failure: list[_Operation]
 
 
-_Operation: TypeAlias = _Range | _Put | _Transaction
+type _Operation = _Range | _Put | _Transaction
 
 
 def execute(call: str, request: object, keys: dict[bytes, bytes]) -> tuple[Document, dict[bytes, bytes]]:
@@ -194,5 +194,5 @@ def _key(fields: Mapping[str, object]) -> bytes:
 def _decode(fields: Mapping[str, Any], name: str) -> bytes:
     try:
         return base64.b64decode(fields.get(name, ""), validate=True)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise RequestError(f"{name}: illegal base64 data") from None

@@ -30,7 +30,7 @@ class Styled:
         return self.text
 
 
-Cell = str | Styled
+type Cell = str | Styled
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,14 +84,14 @@ class Table:
         """Return one line for each row, however long. For 1,000 rows, rich would take about a second."""
         rows = [list(map(str, row)) for row in (self.heading, *self.rows)]
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-        heading, *lines = (COLUMN_GAP.join(map(str.ljust, row, widths)).rstrip() for row in rows)
+        heading, *lines = (COLUMN_GAP.join(map(str.ljust, row, widths, strict=True)).rstrip() for row in rows)
         if self.notes:
             lines = [each for line, notes in zip(lines, self.notes, strict=True) for each in (line, *notes)]
         return [heading, *lines]
 
 
-Block = str | Paragraph | Advice | Bar | Table
-Output = str | Iterable[Block]
+type Block = str | Paragraph | Advice | Bar | Table
+type Output = str | Iterable[Block]
 
 
 def escape_block(block: Block) -> Block:

@@ -6,7 +6,6 @@ without a row is rejected.
 
 from collections.abc import Awaitable, Callable, Sequence
 from enum import IntEnum
-from typing import TypeAlias
 
 from storage_model.protocol.pair_cdb import PairIn, PairOut
 from storage_model.standards.scsi_cdb import (
@@ -29,7 +28,7 @@ from target.scsi.unit.command_context import CommandContext
 from target.scsi.unit.command_row import CommandRow, DataDirection, MediumAccess, ReservationRule
 from target.scsi.unit.task import TaskOutcome
 
-Handler: TypeAlias = Callable[[CommandContext], Awaitable[TaskOutcome] | TaskOutcome]
+type Handler = Callable[[CommandContext], Awaitable[TaskOutcome] | TaskOutcome]
 """A command handler. Returns the outcome, or an awaitable for it if the command has to wait.
 
 A handler reports failure by raising ``CheckCondition`` or a ``VolumeError``; the device server builds the sense data.
@@ -419,7 +418,7 @@ COMMAND_ROWS: Sequence[CommandRow] = tuple(
     )
 )
 
-OpcodeEntry: TypeAlias = CommandRow | dict[int, CommandRow] | None
+type OpcodeEntry = CommandRow | dict[int, CommandRow] | None
 """The table entry of an operation code: one row, rows by service action, or None if unsupported."""
 
 

@@ -80,18 +80,18 @@ class TargetPortGroups:
     def numbers(self) -> tuple[int, ...]:
         return tuple(self._states)
 
-    def has_groups_outside(self, others: "TargetPortGroups") -> bool:
+    def has_groups_outside(self, others: TargetPortGroups) -> bool:
         """Return True if any of these groups has a number that is not in ``others``."""
         return any(group not in others for group in self._states)
 
     def state(self, group: int) -> AccessState:
         return self._states[group]
 
-    def for_lun(self, lun: int) -> "TargetPortGroups":
+    def for_lun(self, lun: int) -> TargetPortGroups:
         """Return the groups of the LU at ``lun``: its own after :meth:`separate`, and otherwise these."""
         return self._by_lun.get(lun, self)
 
-    def select(self, lun: int | None) -> dict[int | None, "TargetPortGroups"]:
+    def select(self, lun: int | None) -> dict[int | None, TargetPortGroups]:
         """Return the groups of ``lun``, or all for None. Own groups have their LUN as the key, and these have None."""
         every: dict[int | None, TargetPortGroups] = {None: self}
         every.update(self._by_lun.items())

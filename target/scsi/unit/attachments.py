@@ -61,7 +61,7 @@ class Attachment(Stored, frozen=True):
     def has_disk(self) -> bool:
         return bool(self.wwids_here or self.at_peer)
 
-    def without(self, key: str) -> "Attachment":
+    def without(self, key: str) -> Attachment:
         """Return the attachment without the session ``key``."""
         return replace(self, sessions={each: wwid for each, wwid in self.sessions.items() if each != key})
 

@@ -7,7 +7,7 @@ it. After a restart of the array it resumes from the last checkpoint.
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from storage_model.errors import CheckCondition
 from storage_model.standards.scsi_cdb import MaintenanceIn, OperationCode
@@ -27,7 +27,7 @@ CHECKPOINT_BYTES = 256 << 20
 """Interval between checkpoints, and therefore the most work that a restart repeats."""
 _RETRY_THROTTLE_BYTES = 1 << 20
 
-ThrottleFunction: TypeAlias = Callable[[int], Awaitable[None]]
+type ThrottleFunction = Callable[[int], Awaitable[None]]
 """A rate limiter that waits until the given number of additional bytes may be written."""
 
 
@@ -84,7 +84,7 @@ class ErasableUnit(Protocol):
     lun: int
     block_length: int
     base_volume: Volume  # an operation flushes at its checkpoints, and before it completes
-    operation: "BackgroundOperation | None"
+    operation: BackgroundOperation | None
     operation_store: OperationStore
     throttle: ThrottleFunction
     snapshots: UnitSnapshots | None
@@ -203,7 +203,7 @@ class BackgroundOperation:
         while True:
             try:
                 return await self._process_passes()
-            except (InTransition, InStandby):
+            except InTransition, InStandby:
                 self._done_bytes = self.operation.done_bytes  # only flushed progress counts
                 await self._lu.throttle(_RETRY_THROTTLE_BYTES)
 

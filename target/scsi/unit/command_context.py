@@ -19,7 +19,7 @@ from target.scsi.unit.nexus_table import NexusTable
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.scsi.unit.transports import Transports
 
-PairControlAudit = Callable[[ITNexus, LogicalUnit, PairControlOut], Callable[[BaseException | str | None], None]]
+type PairControlAudit = Callable[[ITNexus, LogicalUnit, PairControlOut], Callable[[BaseException | str | None], None]]
 """Called at the start of a PAIR CONTROL OUT. The returned function is called at its end, with its error or None."""
 
 

@@ -3,12 +3,12 @@
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Any, TypeAlias
+from typing import Any
 
 from storage_model.standards.scsi_cdb import BlockDecoder, block_decoder, cdb_length
 from target.scsi.unit.task import TaskOutcome
 
-Handler: TypeAlias = Callable[[Any], Awaitable[TaskOutcome] | TaskOutcome]
+type Handler = Callable[[Any], Awaitable[TaskOutcome] | TaskOutcome]
 """A function that executes a command, given its ``CommandContext``."""
 
 

@@ -3,12 +3,11 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from struct import pack
-from typing import TypeAlias
 
 from storage_model.standards.scsi_mode import DPOFUA, MODE_PAGES, WRITE_PROTECT, ModePageLayout
 from target.scsi.unit.limits import BlockLimits
 
-CommandKey: TypeAlias = tuple[int, int | None]
+type CommandKey = tuple[int, int | None]
 """An operation code, and its service action if it has any."""
 
 

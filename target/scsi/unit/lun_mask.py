@@ -59,7 +59,7 @@ class LunMask:
         """Return True if the nexus may run the operator commands of class ``privilege``."""
         return self.role is not Role.HOST and (privilege is Privilege.MONITOR or not self.read_only)
 
-    def revokes_access(self, old: "LunMask", luns: Collection[int]) -> bool:
+    def revokes_access(self, old: LunMask, luns: Collection[int]) -> bool:
         """Return True if this mask becomes read-only, or hides all of ``luns`` that the ``old`` mask showed."""
         if self.read_only and not old.read_only:
             return True

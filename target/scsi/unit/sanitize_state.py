@@ -83,8 +83,8 @@ class MediumOperation(Stored, frozen=True):
             return bytes(byte ^ 0xFF for byte in data)
         return data
 
-    def with_progress(self, done_bytes: int) -> "MediumOperation":
+    def with_progress(self, done_bytes: int) -> MediumOperation:
         return replace(self, done_bytes=done_bytes)
 
-    def as_failed(self) -> "MediumOperation":
+    def as_failed(self) -> MediumOperation:
         return replace(self, has_failed=True)

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from math import inf
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, Protocol
 
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_cdb import OperationCode
@@ -16,7 +16,7 @@ OUTCOME_UNKNOWN: Final = ScsiStatus.TASK_ABORTED
 """The status of a command that may have taken effect. SCSI has no such status, so a transport drops the connection."""
 PEER_NEXUS = ITNexus("iqn.2026-11.org.pairvol:other-array", bytes(6), 0)
 """The dummy I_T nexus under which forwarded commands run. The peer has checked the real sender's rights."""
-Timing: TypeAlias = tuple[OperationCounters, int, float]
+type Timing = tuple[OperationCounters, int, float]
 """Commands in flight: the counters that get them when they end, their bytes, and their start in monotonic seconds."""
 
 
@@ -38,7 +38,7 @@ class ScsiTask:
     is_aborted: bool = field(default=False, init=False)
     on_abort: Callable[[], None] | None = field(default=None, init=False)
     """Callback invoked when the task is aborted, so that a command can interrupt a long wait."""
-    abort_outcome: "TaskOutcome | None" = field(default=None, init=False)
+    abort_outcome: TaskOutcome | None = field(default=None, init=False)
     """The status that the initiator gets although the task is aborted, because it did not ask for the abort."""
     peer_heartbeat: int | None = field(default=None, init=False)
     """The number of the latest heartbeat from the peer array when this command's host last proved to use this path.
@@ -58,7 +58,7 @@ class ScsiTask:
     supports zero-copy and the initiator does not rely on task attributes to order its commands.
     """
 
-    def find_abort_outcome(self, outcome: "TaskOutcome") -> "TaskOutcome | None":
+    def find_abort_outcome(self, outcome: TaskOutcome) -> TaskOutcome | None:
         """Return the outcome for the initiator of this aborted task, whose handler has returned ``outcome``, or None.
 
         An initiator repeats a command after TASK ABORTED. It must not repeat a COMPARE AND WRITE that has written,
@@ -132,7 +132,7 @@ class TaskBatch(Protocol):
         ...
 
 
-TaskResult: TypeAlias = TaskOutcome | Completion[TaskOutcome] | Coroutine[Any, Any, TaskOutcome]
+type TaskResult = TaskOutcome | Completion[TaskOutcome] | Coroutine[Any, Any, TaskOutcome]
 """The outcome of a command that completed synchronously, or an awaitable for the outcome."""
 
 

@@ -28,7 +28,7 @@ class NamedTarget:
     target_name: str
 
     @classmethod
-    def from_urls(cls, name: str, lines: list[str]) -> "NamedTarget":
+    def from_urls(cls, name: str, lines: list[str]) -> NamedTarget:
         """Parse the first iscsi:// URL in ``lines``, the output of process ``name``. Raises ProcessFailed if none."""
         for line in lines:
             url = urlsplit(line)

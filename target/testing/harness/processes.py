@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from itertools import chain
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 from storage_model.errors import PairvolError
 from storage_model.formats import decode_json
@@ -113,7 +113,7 @@ class ChildProcess:
         self._drain: asyncio.Task[None] | None = None
 
     @classmethod
-    async def start(cls, name: str, command: Sequence[str], log_directory: Path, root: Path = ROOT) -> "ChildProcess":
+    async def start(cls, name: str, command: Sequence[str], log_directory: Path, root: Path = ROOT) -> ChildProcess:
         """Start ``command`` in the checkout ``root``, whose packages take precedence over installed ones.
 
         The child gets its own session, so that Ctrl-C reaches only the parent.
@@ -269,11 +269,8 @@ class Stoppable(Protocol):
     async def stop(self) -> None: ...
 
 
-ServiceT = TypeVar("ServiceT", bound=Stoppable)
-
-
 @contextlib.asynccontextmanager
-async def running(service: ServiceT) -> AsyncIterator[ServiceT]:
+async def running[ServiceT: Stoppable](service: ServiceT) -> AsyncIterator[ServiceT]:
     """Run ``service`` for the duration of an ``async with`` block."""
     try:
         await service.start()

@@ -3,12 +3,11 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from inspect import isawaitable
-from typing import TypeVar, overload
+from typing import overload
 
 from storage_model.errors import PairvolError
 
-T = TypeVar("T")
-_Errors = tuple[type[Exception], ...]
+type _Errors = tuple[type[Exception], ...]
 
 
 class WaitTimeout(PairvolError):
@@ -16,7 +15,7 @@ class WaitTimeout(PairvolError):
 
 
 @overload
-async def wait_until(
+async def wait_until[T](
     condition: Callable[[], Awaitable[T]],
     *,
     within: float = ...,
@@ -25,10 +24,10 @@ async def wait_until(
     retry_on: _Errors = ...,
 ) -> T: ...
 @overload
-async def wait_until(
+async def wait_until[T](
     condition: Callable[[], T], *, within: float = ..., what: str = ..., interval: float = ..., retry_on: _Errors = ...
 ) -> T: ...
-async def wait_until(
+async def wait_until[T](
     condition: Callable[[], T | Awaitable[T]],
     *,
     within: float = 30.0,

@@ -40,7 +40,7 @@ _KERNEL_LEVELS = {4: KERNEL_WARNING, 5: KERNEL_INFO, 6: KERNEL_INFO}
 _NOT_EXECUTABLE = 126
 _NOT_FOUND = 127
 
-Send = Callable[[int, bytes], None]
+type Send = Callable[[int, bytes], None]
 
 
 def encode_frame(kind: int, number: int, data: bytes) -> bytes:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 
-Progress = Callable[[str], None]
+type Progress = Callable[[str], None]
 """Receives one line at a time, without its line end."""
 
 

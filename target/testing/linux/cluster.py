@@ -13,7 +13,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from textwrap import dedent
-from typing import Literal, Protocol, TypeVar
+from typing import Literal, Protocol
 
 from storage_model.errors import PairvolError, UserError
 from storage_model.shell import format_command
@@ -28,7 +28,6 @@ from target.testing.sites import ActiveActivePair, ArrayPair
 
 log = logging.getLogger("pairvol.faults")
 
-_T = TypeVar("_T")
 
 NODE_NAMES = ("node1", "node2")
 _DATA_SIZE = "1G"
@@ -137,7 +136,7 @@ class LinuxCluster:
 
     def run(
         self, command: CommandLine, *, input: str | bytes = b"", timeout: float = RUN_SECONDS
-    ) -> "list[subprocess.CompletedProcess[str]]":
+    ) -> list[subprocess.CompletedProcess[str]]:
         """Run a command on both nodes at once, as :meth:`LinuxHost.run` does, and return their results."""
         return self._for_each_node(lambda node: node.run(command, input=input, timeout=timeout))
 
@@ -218,7 +217,7 @@ class LinuxCluster:
         if self._has_quorum_disk:
             _start_pacemaker(node)
 
-    def _set_up(self, services: "Mapping[LinuxHost, Future[None]]", files: str | None) -> None:
+    def _set_up(self, services: Mapping[LinuxHost, Future[None]], files: str | None) -> None:
         """Attach each node's disks as soon as its ``services`` have started, and then start the resources."""
         with _step("add the hosts"):
             scripts = {node: _add_host(node) for node in self.nodes}
@@ -248,12 +247,12 @@ class LinuxCluster:
             self.nodes[0].run("crm_attribute --name dc-deadtime --delete")
         self._has_pacemaker = True
 
-    def _for_each_node(self, action: Callable[[LinuxHost], _T]) -> list[_T]:
+    def _for_each_node[T](self, action: Callable[[LinuxHost], T]) -> list[T]:
         results = self._submit(action).values()
         wait(results)
         return [each.result() for each in results]
 
-    def _submit(self, action: Callable[[LinuxHost], _T]) -> "dict[LinuxHost, Future[_T]]":
+    def _submit[T](self, action: Callable[[LinuxHost], T]) -> dict[LinuxHost, Future[T]]:
         """Start ``action`` in a thread for each node."""
         pool = ThreadPoolExecutor(len(self.nodes), "pairvol-node")
         results = {node: pool.submit(action, node) for node in self.nodes}

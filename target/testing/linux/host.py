@@ -39,14 +39,14 @@ _QUOTED_OUTPUT_LENGTH = 4000
 _COPY = ("cp", "-RH", "--preserve=mode,timestamps", "--")
 SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
 
-StrPath = str | os.PathLike[str]
-CommandLine = str | Sequence[StrPath | int]
+type StrPath = str | os.PathLike[str]
+type CommandLine = str | Sequence[StrPath | int]
 
 
 class CommandFailed(subprocess.CalledProcessError, PairvolError):
     """A command in the Linux host ``host`` has ended with a status other than 0. The message has its output."""
 
-    def __init__(self, host: str, result: "subprocess.CompletedProcess[Any]") -> None:
+    def __init__(self, host: str, result: subprocess.CompletedProcess[Any]) -> None:
         super().__init__(result.returncode, result.args, result.stdout, result.stderr)
         self.host = host
 
@@ -109,7 +109,7 @@ class LinuxHost:
         cwd: StrPath | None = ...,
         env: Mapping[str, str] | None = ...,
         text: Literal[True] = ...,
-    ) -> "subprocess.CompletedProcess[str]": ...
+    ) -> subprocess.CompletedProcess[str]: ...
     @overload
     def run(
         self,
@@ -121,7 +121,7 @@ class LinuxHost:
         cwd: StrPath | None = ...,
         env: Mapping[str, str] | None = ...,
         text: Literal[False],
-    ) -> "subprocess.CompletedProcess[bytes]": ...
+    ) -> subprocess.CompletedProcess[bytes]: ...
     def run(
         self,
         command: CommandLine,
@@ -132,7 +132,7 @@ class LinuxHost:
         cwd: StrPath | None = None,
         env: Mapping[str, str] | None = None,
         text: bool = True,
-    ) -> "subprocess.CompletedProcess[Any]":
+    ) -> subprocess.CompletedProcess[Any]:
         """Run a command as root, and capture its output. A string is a script for ``bash -e``; a list needs no quoting.
 
         ``input`` is the standard input, and ``env`` has further variables. ``cwd`` is by default the directory in which
@@ -151,7 +151,7 @@ class LinuxHost:
                     raise CommandFailed(self.name, result if text else raw)
         return result if text else raw
 
-    def wait_until(self, command: CommandLine, timeout: float = RUN_SECONDS) -> "subprocess.CompletedProcess[str]":
+    def wait_until(self, command: CommandLine, timeout: float = RUN_SECONDS) -> subprocess.CompletedProcess[str]:
         """Repeat a command until it succeeds, and return that result. Raises TimeoutError after ``timeout`` seconds."""
         self.prepare()
         deadline = time.monotonic() + timeout
@@ -248,7 +248,7 @@ class LinuxHost:
             self._machine.resume()
             self._is_frozen = False
 
-    def cut(self, *others: "LinuxHost | IscsiArray | Port | str") -> None:
+    def cut(self, *others: LinuxHost | IscsiArray | Port | str) -> None:
         """Silently drop all traffic, in both directions, between this host and each of ``others``.
 
         Give another host, an array or a site for all its portals and shims, a port, a URL or a ``HOST:PORT``.
@@ -257,7 +257,7 @@ class LinuxHost:
         self._routes.cut(ends)
         self._recorder.add(f"cut off from {', '.join(map(str, ends))}")
 
-    def restore(self, *others: "LinuxHost | IscsiArray | Port | str") -> None:
+    def restore(self, *others: LinuxHost | IscsiArray | Port | str) -> None:
         """End the cuts between this host and each of ``others``. Without arguments, end all its cuts."""
         ends = self._find_ends(others) if others else self._routes.list_cut_ends()
         self._routes.restore(ends)
@@ -318,7 +318,7 @@ class LinuxHost:
         timeout: float = RUN_SECONDS,
         cwd: StrPath | None = None,
         env: Mapping[str, str] | None = None,
-    ) -> "subprocess.CompletedProcess[bytes]":
+    ) -> subprocess.CompletedProcess[bytes]:
         arguments = ["bash", "-ec", "--", command] if isinstance(command, str) else _list_words(command)
         request = Request(arguments, os.path.join(self._working_directory, cwd or ""), env or {})
         source = io.BytesIO(stdin.encode() if isinstance(stdin, str) else stdin)
@@ -359,7 +359,7 @@ class LinuxHost:
                 self._machine.wait_for_boot()  # the first one creates that file system
                 self._execute(self._machine, ["sync", "--file-system", "/"], timeout=_SYNC_SECONDS, cwd="/")
 
-    def _find_ends(self, others: Sequence["LinuxHost | IscsiArray | Port | str"]) -> list[str | Address]:
+    def _find_ends(self, others: Sequence[LinuxHost | IscsiArray | Port | str]) -> list[str | Address]:
         if not others:
             raise UserError("cut() requires a host, an array, a port or a URL")
         ends: list[str | Address] = []
@@ -380,7 +380,7 @@ def _describe(command: CommandLine) -> str:
     return abbreviate(format_command("{:option}", words))
 
 
-def _decode(result: "subprocess.CompletedProcess[bytes]") -> "subprocess.CompletedProcess[str]":
+def _decode(result: subprocess.CompletedProcess[bytes]) -> subprocess.CompletedProcess[str]:
     stdout, stderr = (each.decode(errors="replace") for each in (result.stdout, result.stderr))
     return subprocess.CompletedProcess(result.args, result.returncode, stdout, stderr)
 

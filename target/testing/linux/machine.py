@@ -99,7 +99,7 @@ class Machine:
     The host has mounted ``directory``.
     """
 
-    def __init__(self, spawn: Callable[..., "subprocess.Popen[bytes]"], directory: Path, recorder: Recorder) -> None:
+    def __init__(self, spawn: Callable[..., subprocess.Popen[bytes]], directory: Path, recorder: Recorder) -> None:
         self.is_running = True
         self.has_booted = False
         self._directory = directory

@@ -124,7 +124,7 @@ class LinuxNetwork:
                 processor = processors[(os.getpid() + number) % len(processors)]
                 writable = [str(directory), str(memory_directory)] if is_confined else []
 
-                def spawn(channels: list[str], **streams: Any) -> "subprocess.Popen[bytes]":
+                def spawn(channels: list[str], **streams: Any) -> subprocess.Popen[bytes]:
                     command = contain.build_command([*kernel, *channels], processor, writable)
                     variables = {"TMPDIR": str(memory_directory), "HOME": str(directory)}
                     return self._spawn(command, cwd=directory, env=variables, pass_fds=[card.fileno()], **streams)
@@ -136,7 +136,7 @@ class LinuxNetwork:
         self.hosts.append(host)
         return host
 
-    def _spawn(self, command: list[str], **options: Any) -> "subprocess.Popen[bytes]":
+    def _spawn(self, command: list[str], **options: Any) -> subprocess.Popen[bytes]:
         # A session of its own, because the kernel signals its whole process group when it halts.
         return self._thread.call(lambda: subprocess.Popen(command, start_new_session=True, **options))  # noqa: S603 - our own programs
 

@@ -80,7 +80,7 @@ def _run_and_report(run: Run, seed: int) -> int:
     try:
         print(f"seed {seed}", flush=True)
         status = _run_to_status(run)
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         status = _INTERRUPTED
     for text in run.journal.violations:
         print(f"VIOLATION: {text}")

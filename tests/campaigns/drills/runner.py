@@ -12,7 +12,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory, mkdtemp
-from typing import TypeVar
 from unittest.mock import patch
 
 from target.testing.harness import processes
@@ -29,9 +28,6 @@ from tests.system.ceph.small_ceph import small_ceph
 _CONCURRENT_DRILLS_PER_JOB = 3
 """A drill with processes mostly waits."""
 _PROGRESS_SECONDS = 30.0
-
-_T = TypeVar("_T")
-_R = TypeVar("_R")
 
 
 def _report(name: str, directory: Path, result: Result) -> str:
@@ -62,9 +58,9 @@ def _simulate_seed(job: tuple[int, Path, bool]) -> Counter[str]:
     return counts + Counter(violations=1)
 
 
-def _run_in_workers(
-    simulate_one: Callable[[tuple[_T, Path, bool]], _R], subjects: Sequence[_T], jobs: int, *, is_verbose: bool
-) -> Iterator[_R]:
+def _run_in_workers[T, R](
+    simulate_one: Callable[[tuple[T, Path, bool]], R], subjects: Sequence[T], jobs: int, *, is_verbose: bool
+) -> Iterator[R]:
     if not subjects:
         return
     # The workers have no threads, so they can fork. They ignore Ctrl-C, and the parent terminates them.

@@ -2,9 +2,6 @@
 
 import random
 from collections.abc import Sequence
-from typing import TypeVar
-
-T = TypeVar("T")
 
 _MOST_DAMAGE = 8
 
@@ -57,6 +54,6 @@ def damaged(rng: random.Random, data: bytes) -> bytes:
     return bytes(changed)
 
 
-def some(rng: random.Random, things: Sequence[T], most: int) -> list[T]:
+def some[T](rng: random.Random, things: Sequence[T], most: int) -> list[T]:
     """Choose up to ``most`` items at random, with replacement."""
     return [rng.choice(things) for _ in range(rng.randrange(most + 1))]

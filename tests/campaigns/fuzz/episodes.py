@@ -365,7 +365,7 @@ async def restore(rng: random.Random, context: FuzzContext) -> None:
         session.close()
 
 
-Episode = Callable[[random.Random, FuzzContext], Awaitable[None]]
+type Episode = Callable[[random.Random, FuzzContext], Awaitable[None]]
 EPISODES: dict[str, tuple[Episode, int]] = {
     "commands": (commands, 5),
     "stream": (pdu_stream, 4),

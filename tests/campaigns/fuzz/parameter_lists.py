@@ -24,7 +24,7 @@ class Landmarks:
     initiators: tuple[str, ...] = ("iqn.2026-11.org.example:fuzz",)
 
 
-Maker = Callable[[random.Random, Landmarks], bytes]
+type Maker = Callable[[random.Random, Landmarks], bytes]
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,7 +45,7 @@ FUNCTIONS = (
     TaskFunction.LOGICAL_UNIT_RESET,
 )
 ACTIONS = (REGISTER, REGISTER_AND_IGNORE, RESERVE, RELEASE, PREEMPT, PREEMPT_AND_ABORT)
-Request = tuple[bytes, bytes]
+type Request = tuple[bytes, bytes]
 """CDB and parameter data."""
 
 

@@ -56,7 +56,7 @@ class FuzzConnection:
         self._stream = PduStream(1 << 24)
 
     @classmethod
-    async def open(cls, address: tuple[str, int], responses: Counter[str]) -> "FuzzConnection":
+    async def open(cls, address: tuple[str, int], responses: Counter[str]) -> FuzzConnection:
         try:
             async with asyncio.timeout(ANSWER_SECONDS):
                 return cls(*await asyncio.open_connection(*address), responses)

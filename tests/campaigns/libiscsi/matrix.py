@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 
 from tests.campaigns.libiscsi.suite_output import Outcome, Result
 
-Results = Mapping[str, Mapping[str, Result]]
+type Results = Mapping[str, Mapping[str, Result]]
 """Results by kind of volume, then by test name."""
 
 _NOT_RUN = Result(Outcome.NOT_RUN)

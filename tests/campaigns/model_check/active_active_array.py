@@ -54,7 +54,7 @@ CLOCK_STEP = 1.3
 class _Moment(float):
     """A duration that absorbs addition, so that accumulated waiting time does not create new states."""
 
-    def __add__(self, other: object) -> "_Moment":
+    def __add__(self, other: object) -> _Moment:
         return self
 
     __radd__ = __add__

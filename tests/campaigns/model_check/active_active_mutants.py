@@ -47,7 +47,7 @@ from tests.campaigns.model_check.mutant import Mutant, Patches
 from tests.campaigns.model_check.scope import SCOPES
 from tests.support.witness_stores import FORGED, PlainSigner
 
-_Source = Callable[[int, int], Awaitable[Any]]
+type _Source = Callable[[int, int], Awaitable[Any]]
 
 
 def _goes_on_without_asking() -> Patches:

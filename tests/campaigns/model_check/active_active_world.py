@@ -29,7 +29,7 @@ from tests.campaigns.model_check.world import FIN, HELLO, OPERATOR, Event, Invar
 from tests.support.cdbs import read_cdb, write_cdb
 from tests.support.witness_stores import FORGED
 
-Names = tuple[tuple[str, str], ...]
+type Names = tuple[tuple[str, str], ...]
 """The contents of the witness, as sorted (key, value) pairs."""
 
 
@@ -101,7 +101,7 @@ class ActiveActiveWorld(World):
         self.histories = Histories()
         self._backup: Names = ()
 
-    def _array(self, site: int) -> "Automaton[DiskImage, Output, View]":
+    def _array(self, site: int) -> Automaton[DiskImage, Output, View]:
         hosts = (*(host for host in self.scope.hosts if self.scope.sites[host] == site), OPERATOR)
         scope = self.scope
         budget = self.scope.budget

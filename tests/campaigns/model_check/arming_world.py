@@ -39,7 +39,7 @@ class Challenge(NamedTuple):
     silence: int | None = None
     """The age of the owner's paced renewal. None once another RESERVE or a new epoch has followed it."""
 
-    def after_tick(self) -> "Challenge":
+    def after_tick(self) -> Challenge:
         at_least = self.at_least if self.is_in_transit else _increment(self.at_least)
         return self._replace(at_most=_increment(self.at_most), at_least=at_least, silence=_increment(self.silence))
 
@@ -51,7 +51,7 @@ def _increment(age: int | None) -> int | None:
 class ArmingWorld(World):
     """A ``World`` with a clock, which can advance between any two events."""
 
-    def _array(self, site: int) -> "Automaton[DiskImage, Output, View]":
+    def _array(self, site: int) -> Automaton[DiskImage, Output, View]:
         hosts = (*(host for host in self.scope.hosts if self.scope.sites[host] == site), OPERATOR)
         return Automaton(lambda image: ArmingArray(site, image, hosts, self.scope))
 

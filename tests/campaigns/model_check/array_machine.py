@@ -73,7 +73,7 @@ class DiskImage:
     marked: bool = False
     content: int = 0
     noticed: bool = False
-    others: "tuple[DiskImage, ...]" = ()
+    others: tuple[DiskImage, ...] = ()
     flushed: int = -1
     """The content that survives a power loss; -1 if all writes survive."""
     restart: Restart = Restart.RESTARTED
@@ -90,7 +90,7 @@ class DiskImage:
     """The configured write cache of all volumes, which is the same at both arrays."""
 
     @property
-    def pairs(self) -> "tuple[DiskImage, ...]":
+    def pairs(self) -> tuple[DiskImage, ...]:
         """The images of all pairs, the quorum pair first."""
         return (self, *self.others)
 
@@ -98,7 +98,7 @@ class DiskImage:
     def records(self) -> tuple[PairRecord, ...]:
         return tuple(each.record for each in self.pairs)
 
-    def drop_caches(self, restart: Restart) -> "DiskImage":
+    def drop_caches(self, restart: Restart) -> DiskImage:
         """Return the image without its unflushed writes, for a start that detects ``restart``."""
         others = tuple(replace(each, content=each.flushed) for each in self.others)
         return replace(self, content=self.flushed, others=others, restart=restart)
@@ -161,8 +161,8 @@ class View(NamedTuple):
     """The I_T nexuses that have writes in flight."""
     logins: tuple[tuple[int, int], ...]
     """(host, number of its latest login) for each host."""
-    active_active: "ActiveActiveView | None" = None
-    arming: "ArmingView | None" = None
+    active_active: ActiveActiveView | None = None
+    arming: ArmingView | None = None
 
 
 class ArmingView(NamedTuple):
@@ -258,7 +258,7 @@ class _Member:
         lun: int,
         identity: PairIdentity,
         image: DiskImage,
-        array: "ArrayMachine",
+        array: ArrayMachine,
         assembly: PairAssembly,
     ) -> None:
         self._array = array
@@ -573,7 +573,7 @@ class ArrayMachine:
     def check_save(self) -> None:
         """Raise VolumeError if a write to the state directory fails now."""
 
-    async def _wait_within(self, task: "asyncio.Task[int]", seconds: float) -> int:
+    async def _wait_within(self, task: asyncio.Task[int], seconds: float) -> int:
         waiter: Future[None] = self.loop.create_future()
         task.add_done_callback(lambda _: _awaken(waiter))
         self.waiting.append(waiter)
@@ -595,7 +595,7 @@ class ArrayMachine:
             known += [record.committed.epoch, record.prepared.epoch if record.prepared is not None else 0]
         self.outputs.append(Output(LINK, frame.type.name, data, _sent_epoch(frame), max(known)))
 
-    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         return self.loop.create_task(coroutine)
 
     async def _receive(self, frame: Frame) -> None:
@@ -645,7 +645,7 @@ class ArrayMachine:
         self._logins[nexus] = login = _Login()
         self.sessions.append(self._spawn(self._lose(nexus, login)))
 
-    async def _lose(self, nexus: ITNexus, login: "_Login") -> None:
+    async def _lose(self, nexus: ITNexus, login: _Login) -> None:
         await self.server.nexus_lost(nexus)
         if self._logins.get(nexus) is login:
             del self._logins[nexus]
@@ -734,7 +734,7 @@ def _sent_epoch(frame: Frame) -> int:
     return frame.epoch if answers or frame.type is FrameType.PROPOSE else 0
 
 
-def _awaken(future: "Future[None]") -> None:
+def _awaken(future: Future[None]) -> None:
     if not future.done():
         future.set_result(None)
 

@@ -66,7 +66,7 @@ class LinkEnd:
         self._asked[ours] = number
         return ours
 
-    def handling(self, ours: int, task: "asyncio.Task[None]") -> None:
+    def handling(self, ours: int, task: asyncio.Task[None]) -> None:
         self._handlers[ours] = task
 
     def answered(self, frame: Frame) -> None:

@@ -5,21 +5,17 @@ omitted relevant state, another history would behave differently. An audit repla
 every output and fingerprint with the table.
 """
 
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from tests.campaigns.model_check.automaton import Automaton, Machine, Step
 from tests.campaigns.model_check.world import World
-
-Root = TypeVar("Root")
-Out = TypeVar("Out")
-Seen = TypeVar("Seen")
 
 
 class TableMismatch(AssertionError):
     """A machine's behaviour differs from its transition table."""
 
 
-class AuditedAutomaton(Generic[Root, Out, Seen]):
+class AuditedAutomaton[Root, Out, Seen]:
     """An automaton that runs a live machine alongside its table for one path and compares the two."""
 
     def __init__(self, table: Automaton[Root, Out, Seen]) -> None:

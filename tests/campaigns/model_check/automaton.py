@@ -7,12 +7,9 @@ computed once for all system states in which it occurs.
 
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
-Step = tuple[Any, ...]
-Out = TypeVar("Out", covariant=True)
-Seen = TypeVar("Seen", covariant=True)
-Root = TypeVar("Root")
+type Step = tuple[Any, ...]
 
 MAX_CACHED_MACHINES = 1500
 """Maximum number of live machines cached to avoid replays (about 50 MB).
@@ -21,7 +18,7 @@ A state has one cached machine per transition that led to it, and each machine c
 """
 
 
-class Machine(Protocol[Out, Seen]):
+class Machine[Out, Seen](Protocol):
     """A deterministic machine that runs only during a step."""
 
     @property
@@ -34,7 +31,7 @@ class Machine(Protocol[Out, Seen]):
     def view(self) -> Seen: ...
 
 
-class Automaton(Generic[Root, Out, Seen]):
+class Automaton[Root, Out, Seen]:
     """The transition table of one machine. ``make`` starts a fresh machine from a root, such as a disk image."""
 
     def __init__(self, make: Callable[[Root], Machine[Out, Seen]]) -> None:

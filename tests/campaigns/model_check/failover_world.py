@@ -35,7 +35,7 @@ _OF_OPERATORS = "operate", "configure"
 class FailoverWorld(OperatedWorld):
     """An ``OperatedWorld`` whose hosts reserve through their shims."""
 
-    def _array(self, site: int) -> "Automaton[DiskImage, Output, View]":
+    def _array(self, site: int) -> Automaton[DiskImage, Output, View]:
         hosts = (*(host for host in self.scope.hosts if self.scope.sites[host] == site), OPERATOR)
         return Automaton(lambda image: FailoverArray(site, image, hosts, self.scope))
 

@@ -112,7 +112,7 @@ class Fingerprint:
             self._walk(thing)
         self._parts.append(")")
 
-    def _set(self, things: "set[Any] | frozenset[Any]") -> None:
+    def _set(self, things: set[Any] | frozenset[Any]) -> None:
         """Describe a set by its size and sorted members. Members without a value are traversed through their owners."""
         named = sorted(repr(thing) for thing in things if not _is_anonymous(thing))
         self._parts.append(f"{{{len(things)} {named}}}")
@@ -158,7 +158,7 @@ class Fingerprint:
     def _dict(self, thing: dict[Any, Any]) -> None:
         self._sequence("{", (part for item in thing.items() for part in item))
 
-    def _list(self, thing: "list[Any] | deque[Any]") -> None:
+    def _list(self, thing: list[Any] | deque[Any]) -> None:
         self._sequence("[", thing)
 
     def _exception(self, thing: BaseException) -> None:
@@ -167,7 +167,7 @@ class Fingerprint:
     def _iterator(self, thing: Any) -> None:
         self._sequence("i", thing.__reduce__()[1:])
 
-    def _future(self, future: "asyncio.Future[Any]") -> None:
+    def _future(self, future: asyncio.Future[Any]) -> None:
         pending = not future.done()
         self._parts.append(str(pending) + str(future.cancelled()))
         if isinstance(future, asyncio.Task):
@@ -215,7 +215,7 @@ class Fingerprint:
         for cell in getattr(thing, "__closure__", None) or ():
             self._walk(cell)
 
-    def _partial(self, thing: "partial[Any]") -> None:
+    def _partial(self, thing: partial[Any]) -> None:
         """Describe a partial without its ``__dict__``. Reading that would keep CPython from flattening nested ones."""
         self._sequence("(", (thing.func, thing.args, thing.keywords))
 

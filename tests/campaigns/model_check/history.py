@@ -28,7 +28,7 @@ class Operation(NamedTuple):
     given_up: bool = False
 
 
-Explanation = tuple[int, tuple[Operation, ...]]
+type Explanation = tuple[int, tuple[Operation, ...]]
 
 
 class Histories:

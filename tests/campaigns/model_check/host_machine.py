@@ -39,7 +39,7 @@ class Dropped(NamedTuple):
     """Output: the shim drops its control session and logs in again."""
 
 
-HostOutput = Command | ReserveResult | Dropped
+type HostOutput = Command | ReserveResult | Dropped
 
 
 class HostView(NamedTuple):

@@ -162,7 +162,7 @@ def _moved(site: int, before: View, after: View) -> str:
     if after.owner is not None and len([each for each in after.writers if _of_one_host(each, after.owner)]) > 1:
         return f"I3: {describe_owner(after.owner)} has access while its previous session is still writing"
     forced = any(record.committed.superseded for record in after.image.records)
-    moves = map(partial(_record_moved, site, forced), before.image.records, after.image.records)
+    moves = map(partial(_record_moved, site, forced), before.image.records, after.image.records, strict=False)
     return next(filter(None, moves), "")
 
 

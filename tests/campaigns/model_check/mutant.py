@@ -9,7 +9,7 @@ from tests.campaigns.model_check.scope import Scope
 from tests.campaigns.model_check.search import Violation
 from tests.support.mutation import mutated
 
-Patches = list[tuple[Any, str, Any]]
+type Patches = list[tuple[Any, str, Any]]
 
 _INTERNAL_ERRORS = ("rest: array ", "shim ")
 """The beginnings of the violations that report an exception in an array or a shim."""

@@ -185,7 +185,7 @@ class OperatedChecker(ActiveActiveChecker):
         """Check that the members of a group have one role at each array, and that no two groups share an arbiter."""
         for site in (0, 1):
             own, peer = (self._world.view(state, each).image.records for each in (site, 1 - site))
-            for one, other in combinations(map(_find_decided_epoch, own, peer), 2):
+            for one, other in combinations(map(_find_decided_epoch, own, peer, strict=False), 2):
                 are_members = _is_same_group(one, other) and not (one.is_joining or other.is_joining)
                 if are_members and one.role_at(SERIALS[site]) is not other.role_at(SERIALS[site]):
                     raise InvariantViolated(f"I9: the pairs of the group have different roles at array {'AB'[site]}")

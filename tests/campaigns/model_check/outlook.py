@@ -34,7 +34,7 @@ class LastingFaults(NamedTuple):
 class LivenessChecker:
     """Liveness checker, with a cache of the states that are known to recover."""
 
-    def __init__(self, world: "ActiveActiveWorld") -> None:
+    def __init__(self, world: ActiveActiveWorld) -> None:
         self._world = world
         self._known_good: dict[LastingFaults, set[int]] = {}
 

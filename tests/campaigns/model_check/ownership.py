@@ -18,7 +18,7 @@ class Ownership(NamedTuple):
     late: frozenset[int] = frozenset()
     """The hosts that sent their RESERVE while another host was secure."""
 
-    def on_sent(self, host: int) -> "Ownership":
+    def on_sent(self, host: int) -> Ownership:
         late = self.late | {host} if self.secure - {host} else self.late
         return self._replace(pending=self.pending | {host}, late=late)
 
@@ -29,11 +29,11 @@ class Ownership(NamedTuple):
         """
         return self.secure - {host} if host in self.pending | self.late else frozenset()
 
-    def on_answered(self, host: int, *, is_good: bool) -> "Ownership":
+    def on_answered(self, host: int, *, is_good: bool) -> Ownership:
         won = self.pending & {host} if is_good else frozenset()
         return Ownership(self.secure | won, self.pending - {host}, self.late - {host})
 
-    def expose(self, hosts: Collection[int]) -> "Ownership":
+    def expose(self, hosts: Collection[int]) -> Ownership:
         return self._replace(secure=self.secure.difference(hosts), pending=self.pending.difference(hosts))
 
 

@@ -26,7 +26,7 @@ from tests.support.lone_group import LoneGroupArray
 class _GroupWitness:
     """The access of one group to the witness. The groups of an array take turns, and have their own registers."""
 
-    def __init__(self, array: "ReconfiguredArray", group: PairGroup) -> None:
+    def __init__(self, array: ReconfiguredArray, group: PairGroup) -> None:
         self._array = array
         self._group = group
 

@@ -11,7 +11,7 @@ from tests.campaigns.model_check.array_machine import GROUP, PAIRS, SERIALS, Dis
 
 FIRST_EPOCH = 2
 
-Action = tuple[str | int, ...]
+type Action = tuple[str | int, ...]
 """An event that a host or an operator starts."""
 
 
@@ -213,7 +213,7 @@ class Scope:
             return f"{description}, up to {self.depth} events" if self.depth else description
         return f"every order of up to {self.depth} events" if self.depth else "every order of all events"
 
-    def in_any_order(self) -> "Scope":
+    def in_any_order(self) -> Scope:
         """Return a copy of an :attr:`in_turn` scope that allows every delivery order, up to depth 20."""
         return replace(self, in_turn=False, depth=20, outlooks=128)
 

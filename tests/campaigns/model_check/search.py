@@ -26,7 +26,7 @@ from tests.campaigns.model_check.world import Event, InvariantViolated, World
 
 _KEY = struct.Struct("=6I")
 _CLOCK_EVERY = 1024
-Progress = Callable[["Search"], None]
+type Progress = Callable[[Search], None]
 
 
 @dataclass(slots=True)
@@ -107,8 +107,8 @@ class Search:
     _parts: _Parts = field(default_factory=_Parts)
     _seen: dict[bytes, int] = field(default_factory=dict)
     _configurations: set[bytes] = field(default_factory=set)
-    _parents: "array[int]" = field(default_factory=lambda: array("I"))
-    _choices: "array[int]" = field(default_factory=lambda: array("H"))
+    _parents: array[int] = field(default_factory=lambda: array("I"))
+    _choices: array[int] = field(default_factory=lambda: array("H"))
     _started: float = 0.0
 
     def __post_init__(self) -> None:

@@ -33,7 +33,7 @@ class StalenessArray(ArrayMachine):
 class StalenessWorld(World):
     """A ``World`` whose ``State.beyond`` has the registers that were written, as (name, text), oldest first."""
 
-    def _array(self, site: int) -> "Automaton[DiskImage, Output, View]":
+    def _array(self, site: int) -> Automaton[DiskImage, Output, View]:
         scope = self.scope
         hosts = (*(host for host in scope.hosts if scope.sites[host] == site), OPERATOR)
         return Automaton(lambda image: StalenessArray(site, image, hosts, scope.fence, 0, recovers=scope.recovers))

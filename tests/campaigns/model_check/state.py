@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from tests.campaigns.model_check.array_machine import Command
 
-Messages = tuple[bytes, ...]
+type Messages = tuple[bytes, ...]
 
 
 class Host(NamedTuple):
@@ -18,7 +18,7 @@ class Host(NamedTuple):
     """
 
     shim: int
-    commands: "tuple[Command | str, ...]" = ()
+    commands: tuple[Command | str, ...] = ()
     answers: Messages = ()
     does: str = ""
     heard: str = ""
@@ -31,10 +31,10 @@ class Host(NamedTuple):
     is_preempted: bool = False
     """Whether the host's key was known to be preempted when the last command began."""
 
-    def with_commands(self, commands: "tuple[Command | str, ...]") -> "Host":
+    def with_commands(self, commands: tuple[Command | str, ...]) -> Host:
         return Host(self[0], commands, *self[2:])
 
-    def with_answers(self, answers: Messages) -> "Host":
+    def with_answers(self, answers: Messages) -> Host:
         return Host(self[0], self[1], answers, *self[3:])
 
 
@@ -58,13 +58,13 @@ class State(NamedTuple):
 
     # These methods are six times as fast as _replace, and are called millions of times.
 
-    def with_arrays(self, arrays: tuple[int, int]) -> "State":
+    def with_arrays(self, arrays: tuple[int, int]) -> State:
         return State(arrays, self[1], self[2], self[3], self[4], self[5], self[6], self[7], self[8], self[9])
 
-    def with_frames(self, site: int, frames: Messages) -> "State":
+    def with_frames(self, site: int, frames: Messages) -> State:
         both = (self[1][0], frames) if site else (frames, self[1][1])
         return State(self[0], both, self[2], self[3], self[4], self[5], self[6], self[7], self[8], self[9])
 
-    def with_host(self, number: int, host: Host) -> "State":
+    def with_host(self, number: int, host: Host) -> State:
         hosts = (*self[3][:number], host, *self[3][number + 1 :])
         return State(self[0], self[1], self[2], hosts, self[4], self[5], self[6], self[7], self[8], self[9])

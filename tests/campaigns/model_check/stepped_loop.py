@@ -24,7 +24,7 @@ class SteppedLoop(asyncio.AbstractEventLoop):
     """The subset of an event loop that futures, tasks and locks need. ``tasks`` lists live tasks, oldest first."""
 
     @classmethod
-    def make(cls) -> "SteppedLoop":
+    def make(cls) -> SteppedLoop:
         """Create a loop. The abstract methods that it lacks are never called."""
         return cls()
 

@@ -11,7 +11,7 @@ from target.testing.harness.processes import ROOT
 COMMAND = [sys.executable, "-m", "tests.campaigns.model_check"]
 
 
-def explore(*arguments: str) -> "subprocess.CompletedProcess[str]":
+def explore(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([*COMMAND, *arguments], cwd=ROOT, capture_output=True, text=True, timeout=300)
 
 

@@ -164,7 +164,7 @@ def test_crash_discards_volatile_reservation() -> None:
 
 
 def test_fingerprint_depends_on_coroutine_progress() -> None:
-    async def story(pause: "asyncio.Future[None]") -> None:
+    async def story(pause: asyncio.Future[None]) -> None:
         for number in range(3):
             if number:
                 await pause

@@ -52,7 +52,7 @@ def run_search(scope: Scope, limits: Limits, report: Callable[[str], None] = lam
         logging.disable(logging.NOTSET)
 
 
-def _work(scope: Scope, limits: Limits, results: "multiprocessing.Queue[Line | Outcome]") -> None:
+def _work(scope: Scope, limits: Limits, results: multiprocessing.Queue[Line | Outcome]) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent terminates its workers
     results.put(Line(f"{scope.name}: {scope.about}; {scope.bound}"))
     results.put(run_search(scope, limits, lambda text: results.put(Line(text))))
@@ -96,7 +96,7 @@ def search_all(
             process.join()
 
 
-def _next(results: "multiprocessing.Queue[Line | Outcome]", running: dict[str, SpawnProcess]) -> Line | Outcome | None:
+def _next(results: multiprocessing.Queue[Line | Outcome], running: dict[str, SpawnProcess]) -> Line | Outcome | None:
     dead = [name for name, process in running.items() if not process.is_alive()]
     try:
         return results.get(timeout=_POLL_SECONDS)

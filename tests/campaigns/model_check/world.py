@@ -39,7 +39,7 @@ EARLY_TURNS = 4
 """An early input arrives after 0 to 3 iterations of the array's loop."""
 _INPUTS = frozenset({"deliver", "saved", "command", "reserve", "release", "write", "reset", "time_out", "operate"})
 
-Event = tuple[Any, ...]
+type Event = tuple[Any, ...]
 _RESERVE = Command("RESERVE", 0, RESERVE_6)
 _RELEASE = Command("RELEASE", 0, RELEASE_6)
 _WRITE_CDB = write_cdb(0)
@@ -75,14 +75,14 @@ class World:
         self.outputs: list[tuple[str, Any]] = []
         self._turns: int | None = None
 
-    def _array(self, site: int) -> "Automaton[DiskImage, Output, View]":
+    def _array(self, site: int) -> Automaton[DiskImage, Output, View]:
         hosts = (*(host for host in self.scope.hosts if self.scope.sites[host] == site), OPERATOR)
         fence = self.scope.fence
         grouped = self.scope.grouped
         recovers = self.scope.recovers
         return Automaton(lambda image: ArrayMachine(site, image, hosts, fence, grouped, recovers=recovers))
 
-    def _shim(self, host: int) -> "Automaton[int, HostOutput, HostView]":
+    def _shim(self, host: int) -> Automaton[int, HostOutput, HostView]:
         return Automaton(lambda site: HostMachine(host, site))
 
     def first(self) -> State:

@@ -33,7 +33,7 @@ async def edit_files(sites: SimulatedSites, edit: Callable[[SimulatedArray], Non
         await array.reload()
 
     delays = sites.random.sample((0.0, sites.random.choice((0.0, 0.3, 4.0, 4.0))), 2)
-    await asyncio.gather(*map(edit_and_reload, sites.arrays, delays))
+    await asyncio.gather(*map(edit_and_reload, sites.arrays, delays, strict=False))
 
 
 async def switch_cache(sites: SimulatedSites) -> None:

@@ -12,7 +12,7 @@ from tests.campaigns.simulation.groups import Epochs, Groups, lba_of
 
 _THINK = 0.02
 
-WriteStep = Callable[[str, range, int], Awaitable[ScsiOutcome]]
+type WriteStep = Callable[[str, range, int], Awaitable[ScsiOutcome]]
 """Callback (pair, LBAs, step) that writes one step with FUA. Raises ``SessionError``."""
 
 

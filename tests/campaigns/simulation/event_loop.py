@@ -14,14 +14,13 @@ from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextvars import Context, ContextVar
 from math import inf
 from ssl import SSLContext
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from tests.campaigns.simulation.network import ConnectedSocket, Machine
 
-T = TypeVar("T")
 
-PROCESS: ContextVar["Process | None"] = ContextVar("PROCESS", default=None)
+PROCESS: ContextVar[Process | None] = ContextVar("PROCESS", default=None)
 _CLOSING_TRIES = 8
 _PRUNED_EVERY = 128
 _HANDLES_MAX = 400_000
@@ -35,7 +34,7 @@ class Stuck(Exception):
 class Process:
     """A simulated process. All of its tasks and callbacks run in ``context``."""
 
-    def __init__(self, name: str, machine: "Machine", loop: "VirtualLoop") -> None:
+    def __init__(self, name: str, machine: Machine, loop: VirtualLoop) -> None:
         self.name = name
         self.machine = machine
         self.alive = True
@@ -50,11 +49,11 @@ class Process:
         self.context.run(PROCESS.set, self)
         machine.processes.append(self)
 
-    def start(self, coroutine: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
+    def start[T](self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task in this process."""
         return self._loop.create_task(coroutine, context=self.context)
 
-    def keep(self, task: "asyncio.Task[Any]") -> None:
+    def keep(self, task: asyncio.Task[Any]) -> None:
         """Register a new task, so that :meth:`kill` can close it."""
         self._tasks[task] = None
         if len(self._tasks) % _PRUNED_EVERY == 0:
@@ -177,13 +176,13 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
         """Do nothing: a cancelled timer stays in the heap until it is due."""
 
-    def create_task(
+    def create_task[T](
         self,
         coro: Coroutine[Any, Any, T] | Generator[Any, None, T],
         *,
         name: Any = None,
         context: Context | None = None,
-    ) -> "asyncio.Task[T]":
+    ) -> asyncio.Task[T]:
         task: asyncio.Task[T] = asyncio.Task(coro, loop=self, name="simulated", context=context)
         process = PROCESS.get() if context is None else context.get(PROCESS)
         if process is not None:
@@ -199,7 +198,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         finally:
             asyncio._set_running_loop(None)
 
-    def add_ready(self, handles: "deque[asyncio.Handle]") -> None:
+    def add_ready(self, handles: deque[asyncio.Handle]) -> None:
         self._queue.extend(handles)
 
     def _run_once(self) -> None:
@@ -239,12 +238,12 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return await self._connect(protocol_factory, *(sock or address))
 
     async def connect_accepted_socket(  # type: ignore[override]  # it takes a simulated socket
-        self, protocol_factory: Callable[[], asyncio.BaseProtocol], sock: "ConnectedSocket"
+        self, protocol_factory: Callable[[], asyncio.BaseProtocol], sock: ConnectedSocket
     ) -> Any:
         protocol = protocol_factory()
         return sock.attach(protocol), protocol
 
-    async def _start_tls(self, protocol: asyncio.BaseProtocol, sock: "ConnectedSocket", context: SSLContext) -> Any:
+    async def _start_tls(self, protocol: asyncio.BaseProtocol, sock: ConnectedSocket, context: SSLContext) -> Any:
         """Run asyncio's own TLS client on ``sock``. Return the transport and ``protocol`` after the handshake."""
         handshake = self.create_future()
         layer = SSLProtocol(self, protocol, context, handshake)

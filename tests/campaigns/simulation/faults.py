@@ -16,7 +16,7 @@ from tests.campaigns.simulation.host_machine import HostMachine
 from tests.campaigns.simulation.sites import SimulatedSites
 from tests.campaigns.simulation.witness import WITNESS
 
-Undo = Callable[[], None]
+type Undo = Callable[[], None]
 
 
 class Faults:

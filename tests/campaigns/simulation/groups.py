@@ -25,7 +25,7 @@ def lba_of(writer: int) -> int:
     return writer * REGION_BYTES // BLOCK + 13
 
 
-Epochs = tuple[int, int]
+type Epochs = tuple[int, int]
 """The epochs of the log pair and the data pair."""
 
 

@@ -3,7 +3,7 @@
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from initiator_shim.control_session import ControlSession
 from initiator_shim.portal import ShimPortal
@@ -12,8 +12,6 @@ from storage_model.options.address import Address
 from tests.campaigns.simulation.arrays import IQN, PORTAL
 from tests.campaigns.simulation.event_loop import Process
 from tests.campaigns.simulation.network import Network
-
-T = TypeVar("T")
 
 SHIM = 3261
 _DEADLINE = 3.0
@@ -47,7 +45,7 @@ class HostMachine(ABC):
         self.cluster = Process(self.name, self.machine, self._network.loop)
         _ = self.cluster.start(self._run_cluster())
 
-    async def call(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def call[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run ``work`` in the host's workload process. It never returns if that process is or becomes dead."""
         if self.cluster is None:
             return await asyncio.get_running_loop().create_future()

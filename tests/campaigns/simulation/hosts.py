@@ -4,7 +4,7 @@ import asyncio
 import itertools
 from collections.abc import Awaitable
 from dataclasses import dataclass
-from typing import TypeVar, cast
+from typing import cast
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.session_errors import SessionError
@@ -27,7 +27,6 @@ from tests.campaigns.simulation.reservers import Reserver
 from tests.campaigns.simulation.tables import Tables
 from tests.support.cdbs import RELEASE_6, RESERVE_6, SYNCHRONIZE_CACHE, read_cdb, write_cdb
 
-T = TypeVar("T")
 WORKERS = 2
 _WRITERS = 3 * WORKERS
 _REFUSED_WRITES = 0.15  # write probability after a rejection, e.g. at an S-VOL
@@ -37,7 +36,7 @@ _SHARED = range(4)  # blocks of the quorum volume that the owner writes
 _CONFLICT = ScsiStatus.RESERVATION_CONFLICT
 
 
-async def _gather(commands: list[Awaitable[T]]) -> list[T]:
+async def _gather[T](commands: list[Awaitable[T]]) -> list[T]:
     """Wait until all ``commands`` have ended. Return their results, or raise the first exception."""
     results = await asyncio.gather(*commands, return_exceptions=True)
     for result in results:
@@ -75,7 +74,7 @@ class Host(HostMachine):
         readiness: Readiness,
         durability: Durability,
         workload: Workload,
-        numbers: "itertools.count[int]",
+        numbers: itertools.count[int],
         fencing: Fencing | None,
         groups: Groups | None,
     ) -> None:

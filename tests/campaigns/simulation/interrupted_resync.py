@@ -20,7 +20,7 @@ _TIMEOUT_SECONDS = 30.0
 class InterruptedResync:
     """The steps of the scenario. A *step* of ``target`` is the start of any operation on one of its disks."""
 
-    def __init__(self, cluster: "ActiveActiveCluster", target: SimulatedArray) -> None:
+    def __init__(self, cluster: ActiveActiveCluster, target: SimulatedArray) -> None:
         self._cluster = cluster
         self._sites = cluster.sites
         self._target = target

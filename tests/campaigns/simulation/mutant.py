@@ -11,8 +11,8 @@ from tests.campaigns.simulation.features import Features
 from tests.campaigns.simulation.invariants import Invariant
 from tests.support.mutation import BrokenMutant, mutated
 
-Method = Callable[..., Any]
-Patch = tuple[Any, str, Callable[[Any], Any]]
+type Method = Callable[..., Any]
+type Patch = tuple[Any, str, Callable[[Any], Any]]
 """An owner, its attribute, and a function that turns the original into the faulty version."""
 
 background: list[Awaitable[Any]] = []

@@ -84,11 +84,11 @@ class ConnectedSocket(_Socket):
 
     family = socket.AF_INET
 
-    def __init__(self, endpoint: "Endpoint", name: tuple[str, int]) -> None:
+    def __init__(self, endpoint: Endpoint, name: tuple[str, int]) -> None:
         super().__init__(name)
         self._endpoint = endpoint
 
-    def dup(self) -> "ConnectedSocket":
+    def dup(self) -> ConnectedSocket:
         duplicate = ConnectedSocket(self._endpoint, self._name)
         self._endpoint.duplicates.add(duplicate)
         return duplicate
@@ -111,7 +111,7 @@ class ConnectedSocket(_Socket):
         if self._endpoint.protocol is None:
             self._endpoint.close()
 
-    def attach(self, protocol: asyncio.BaseProtocol) -> "Endpoint":
+    def attach(self, protocol: asyncio.BaseProtocol) -> Endpoint:
         """Give this descriptor to a new transport, with ``protocol``."""
         endpoint = self._endpoint
         endpoint.duplicates.discard(self)
@@ -125,7 +125,7 @@ class ConnectedSocket(_Socket):
 class Listener:
     """A simulated ``asyncio.Server``."""
 
-    def __init__(self, network: "Network", process: Process, factory: Callable[[], Any], name: tuple[str, int]) -> None:
+    def __init__(self, network: Network, process: Process, factory: Callable[[], Any], name: tuple[str, int]) -> None:
         self.process = process
         self.factory = factory
         self.name = name
@@ -158,7 +158,7 @@ class Endpoint(asyncio.Transport):
 
     _start_tls_compatible = True  # required by loop.start_tls
 
-    def __init__(self, network: "Network", process: Process, own: tuple[str, int], peer: tuple[str, int]) -> None:
+    def __init__(self, network: Network, process: Process, own: tuple[str, int], peer: tuple[str, int]) -> None:
         super().__init__({"sockname": own, "peername": peer, "socket": ConnectedSocket(self, own)})
         self.network = network
         self.process = process
@@ -300,7 +300,7 @@ class Endpoint(asyncio.Transport):
 class Network:
     """All machines, paths and connections of one run."""
 
-    def __init__(self, random: Random, journal: "Journal") -> None:
+    def __init__(self, random: Random, journal: Journal) -> None:
         self.random = random
         self.journal = journal
         self.loop: VirtualLoop

@@ -10,7 +10,6 @@ from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import product
-from typing import TypeVar
 from unittest.mock import patch
 
 from initiator_shim.initiator.transport import DEFAULT_ISID
@@ -36,8 +35,6 @@ from tests.campaigns.simulation.invariants import Invariant
 from tests.campaigns.simulation.persistent_faults import Fault, Mode, Part, PersistentFaults
 from tests.campaigns.simulation.sites import SimulatedSites
 from tests.support.cdbs import SYNCHRONIZE_CACHE
-
-T = TypeVar("T")
 
 _FAILOVER_SECONDS = 60.0
 _RECOVERY_SECONDS = 150.0
@@ -201,7 +198,7 @@ class QuorumCluster:
         problem = f"no node owns the quorum disk and writes within {_FAILOVER_SECONDS:g} s after: {event}"
         return await self._within(_FAILOVER_SECONDS, self._cluster.wait_for_service(), problem)
 
-    async def _within(self, seconds: float, work: Awaitable[T], otherwise: str) -> T:
+    async def _within[T](self, seconds: float, work: Awaitable[T], otherwise: str) -> T:
         try:
             return await asyncio.wait_for(work, seconds)
         except TimeoutError:

@@ -2,14 +2,12 @@
 
 from collections.abc import Collection, Coroutine
 from random import Random
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from storage_model.snapshot import SnapshotRecord, SnapshotState
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.interfaces import SideFileStore, SnapshotLost
 from tests.campaigns.simulation.arrays import SimulatedArray
-
-T = TypeVar("T")
 
 
 def read_image(array: SimulatedArray, pair: str, number: int, data: bytearray, random: Random) -> bytes:
@@ -41,7 +39,7 @@ async def _read(
     return bytes(await chain.read(image.number, 0, image.size_bytes))
 
 
-def _complete(coroutine: Coroutine[Any, Any, T]) -> T:
+def _complete[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that never suspends."""
     try:
         coroutine.send(None)

@@ -31,7 +31,7 @@ class _Block:
     allowed: dict[int, None] = field(default_factory=lambda: {0: None})
     anything: bool = False
     writing: dict[int, None] = field(default_factory=dict)
-    readers: dict[int, "Read"] = field(default_factory=dict)
+    readers: dict[int, Read] = field(default_factory=dict)
     volatile: dict[int, None] = field(default_factory=dict)
     """Overwritten values that a power loss can bring back, because there has been no flush since."""
     volatile_anything: bool = False
@@ -61,7 +61,7 @@ class _Block:
         for value in self.volatile:
             self.allow(value)
 
-    def copy(self) -> "_Block":
+    def copy(self) -> _Block:
         return _Block(
             dict(self.allowed),
             self.anything,
@@ -83,7 +83,7 @@ class _Register:
             block = self._blocks[lba] = _Block(anything=self._anything)
         return block
 
-    def copy(self) -> "_Register":
+    def copy(self) -> _Register:
         other = _Register(self._anything)
         other._blocks = {lba: block.copy() for lba, block in self._blocks.items()}
         return other
@@ -97,7 +97,7 @@ class _Register:
             if lba not in kept:
                 block.lost_power()
 
-    def unite(self, other: "_Register") -> None:
+    def unite(self, other: _Register) -> None:
         for lba in sorted({*self._blocks, *other._blocks}):
             block = self.block(lba)
             block.anything |= other.block(lba).anything

@@ -56,13 +56,13 @@ class SimulatedSideFiles:
     async def list_numbers(self) -> Collection[int]:
         return [number for volume, number in self._storage.files if volume == self._volume]
 
-    async def create(self, number: int, size_bytes: int) -> "SimulatedSideFile":
+    async def create(self, number: int, size_bytes: int) -> SimulatedSideFile:
         self._storage.require_space()
         await self._storage.access(0.001)
         file = self._storage.files[self._volume, number] = SimulatedSideFile(self._storage, bytes(size_bytes))
         return file
 
-    async def open(self, number: int) -> "SimulatedSideFile":
+    async def open(self, number: int) -> SimulatedSideFile:
         file = self._storage.files[self._volume, number]
         file.reopen()
         return file

@@ -171,7 +171,7 @@ class _Save:
 
     apply: Callable[[], Any]
     tear: Callable[[], Any]
-    done: "asyncio.Future[Any]"
+    done: asyncio.Future[Any]
 
 
 class _Writer:
@@ -183,7 +183,7 @@ class _Writer:
         self._queue: deque[_Save] = deque()
         directory.writers.append(self)
 
-    def submit(self, apply: Callable[[], Any], tear: Callable[[], Any]) -> "asyncio.Future[Any]":
+    def submit(self, apply: Callable[[], Any], tear: Callable[[], Any]) -> asyncio.Future[Any]:
         """Queue a save, and return a future for the result of ``apply``. It raises OSError if the device fails."""
         save = _Save(apply, tear, asyncio.get_running_loop().create_future())
         self._queue.append(save)
@@ -222,7 +222,7 @@ class _MetadataThread:
         self._directory = directory
         self._writer = _Writer(directory, 0.003)
 
-    def run(self, work: Callable[[], Any]) -> "asyncio.Future[Any]":
+    def run(self, work: Callable[[], Any]) -> asyncio.Future[Any]:
         def commit() -> Any:
             result = work()
             self._directory.on_committed()

@@ -13,7 +13,7 @@ from tests.campaigns.simulation.__main__ import main
 COMMAND = [sys.executable, "-m", "tests.campaigns.simulation"]
 
 
-def simulate(*arguments: str) -> "subprocess.CompletedProcess[str]":
+def simulate(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([*COMMAND, *arguments], cwd=ROOT, capture_output=True, text=True, timeout=60)
 
 

@@ -5,19 +5,16 @@ from collections.abc import Callable
 from contextvars import Context
 from copy import copy
 from random import Random
-from typing import TypeVar
 
 from target.replication.witness.store import GuardedResult, NoWitness, StoreUnreachable
 from tests.campaigns.simulation.journal import Journal
 from tests.campaigns.simulation.network import Network
 
-T = TypeVar("T")
-
 WITNESS = "witness"
 _MARK = "/mark/"
 _ANSWER_SECONDS = 1.0
 _FORGED_COUNTER = "999999/999999"
-_Data = dict[str, str]
+type _Data = dict[str, str]
 
 
 def _parse_counter(value: str) -> int:
@@ -75,7 +72,7 @@ class SimulatedEtcd:
         if entries:
             self.data.update([self._random.choice(tuple(entries))])
 
-    def make_successor(self, *, is_copy: bool) -> "SimulatedEtcd":
+    def make_successor(self, *, is_copy: bool) -> SimulatedEtcd:
         """Return another witness on the same machine. It is empty, or has a copy of the current data."""
         successor = copy(self)
         successor.port = self.port + 1
@@ -84,10 +81,10 @@ class SimulatedEtcd:
         successor.named = lambda: None
         return successor
 
-    def seen_by(self, machine: str) -> "SimulatedStore":
+    def seen_by(self, machine: str) -> SimulatedStore:
         return SimulatedStore(self, machine)
 
-    async def ask(self, machine: str, do: Callable[[_Data], T]) -> T:
+    async def ask[T](self, machine: str, do: Callable[[_Data], T]) -> T:
         """Run ``do`` on the store. Raise ``StoreUnreachable`` on timeout, in which case it may still take effect."""
         loop = asyncio.get_running_loop()
         random = self._random

@@ -14,7 +14,7 @@ from math import inf
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from tests.campaigns.simulation.disks import BLOCK
 
-Contents = Mapping[str, Sequence[int]]
+type Contents = Mapping[str, Sequence[int]]
 """The write number in each block, by volume."""
 
 _REGION_BLOCKS = REGION_BYTES // BLOCK

@@ -36,7 +36,7 @@ class CopyBench:
         for unit in self.units:
             unit.unit_attentions.take(nexus)
 
-    async def fill(self) -> "CopyBench":
+    async def fill(self) -> CopyBench:
         await self.units[0].volume.write(0, PATTERN)
         return self
 

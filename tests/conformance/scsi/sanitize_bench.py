@@ -63,7 +63,7 @@ class SanitizeBench:
         self.lu.operation_store = self.store
         self.lu.throttle = self.steps
 
-    async def fill(self) -> "SanitizeBench":
+    async def fill(self) -> SanitizeBench:
         await self.bench.volume.write(0, b"k" * SIZE)
         return self
 

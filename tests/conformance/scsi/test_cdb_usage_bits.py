@@ -24,7 +24,7 @@ COMMANDS: list[tuple[int, int | None]] = [
 TEN = (0x28, 0x2A, 0x2E, 0x2F, 0x34, 0x35, 0x41, 0x42)
 TWELVE = (0xA8, 0xAA, 0xAE, 0xAF)
 SIXTEEN = range(0x88, 0x9D)
-Bits = tuple[tuple[Container[object], dict[int, int]], ...]
+type Bits = tuple[tuple[Container[object], dict[int, int]], ...]
 IGNORED: Bits = (
     # SBC-3 4.23: with the grouping function not supported GROUP NUMBER has no effect (six bits of it in SBC-4).
     (TEN, {6: 0x3F}),

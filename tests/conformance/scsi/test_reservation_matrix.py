@@ -4,7 +4,6 @@ Every command in the command table needs a line here. When you add a command, lo
 """
 
 from dataclasses import dataclass
-from typing import TypeAlias
 
 import pytest
 
@@ -130,7 +129,7 @@ code  action  RESERVE  holder  registered  unregistered  clause
 5F    07      C        c       C           C             SPC-4 t66, 5.13.8 REGISTER AND MOVE
 """
 
-State: TypeAlias = int | str
+type State = int | str
 """A persistent reservation type, "none" or "RESERVE"."""
 
 RESERVED_BY_RESERVE = "RESERVE"

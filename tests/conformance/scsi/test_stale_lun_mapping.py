@@ -161,7 +161,7 @@ async def test_task_management_from_stale_nexus_does_not_reach_the_new_lu(
 
 # Across sessions
 
-Lose = Callable[[Bench], Awaitable[None]]
+type Lose = Callable[[Bench], Awaitable[None]]
 
 
 async def connection_lost(bench: Bench) -> None:

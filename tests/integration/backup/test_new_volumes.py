@@ -63,7 +63,7 @@ async def test_interrupted_restore_resumes_unless_it_is_cancelled(installation: 
     link = LinkProxy(token.address)
     slow = replace(token, address=Address(*await link.listen())).encode()
 
-    async def start_slow_restore() -> "asyncio.Task[object]":
+    async def start_slow_restore() -> asyncio.Task[object]:
         link.bytes_per_second = 32 << 10
         restore = asyncio.create_task(berlin.manage("backup restore", name="shop", new_name="copy", token=slow))
         await wait_for_copies(berlin, "restore", "restore")

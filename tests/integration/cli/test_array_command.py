@@ -37,7 +37,7 @@ from tests.support.configuration import parse_config
 from tests.support.managed_sites import ManagedSite
 from tests.support.raw_initiator import RawInitiator
 
-Refused = Callable[[Sequence[str], Sequence[str]], None]
+type Refused = Callable[[Sequence[str], Sequence[str]], None]
 
 
 @pytest.fixture
@@ -527,6 +527,6 @@ async def test_array_report_counts_io_and_respects_lun_masks(tmp_path: Path) -> 
         await session.logout()
 
 
-async def cli(array: ArrayProcess, *arguments: str) -> "subprocess.CompletedProcess[str]":
+async def cli(array: ArrayProcess, *arguments: str) -> subprocess.CompletedProcess[str]:
     host, port = array.address
     return await asyncio.to_thread(run, "-a", f"iscsi://{host}:{port}", *arguments, command=())

@@ -62,7 +62,7 @@ class SecuredBroker:
         return ["--broker", self.url, *files, str(self.directory / "ca.pem")]
 
     @asynccontextmanager
-    async def watching(self, topic: str) -> AsyncIterator["Presence"]:
+    async def watching(self, topic: str) -> AsyncIterator[Presence]:
         context = ssl.create_default_context(cafile=self.directory / "ca.pem")
         login = {"username": "pairvol", "password": SECRET, "tls_context": context}
         async with asyncio.timeout(60), aiomqtt.Client("127.0.0.1", self.port, **login) as client:  # type: ignore[arg-type]

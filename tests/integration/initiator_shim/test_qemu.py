@@ -14,7 +14,7 @@ from tests.support.shims import ShimUnderTest, shim
 
 SIZE = 16 << 20
 DATA = PairSpec("data", "16MiB", "data")
-RequireTool = Callable[[str], str]
+type RequireTool = Callable[[str], str]
 
 
 @asynccontextmanager

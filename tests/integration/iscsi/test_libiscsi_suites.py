@@ -12,7 +12,7 @@ SECONDS = 900.0
 """Timeout of one run, which takes two to three minutes on two idle cores."""
 
 
-def run_suites(*arguments: str) -> "subprocess.CompletedProcess[str]":
+def run_suites(*arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "tests.campaigns.libiscsi", *arguments]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS, check=False)
 

@@ -19,7 +19,7 @@ from tests.support.iscsi_driver import TARGET
 SMALL_PDUS = "HeaderDigest=CRC32C MaxBurstLength=4096 MaxRecvDataSegmentLength=1024"
 
 
-def start(keys: str) -> "closing[IscsiArray]":
+def start(keys: str) -> closing[IscsiArray]:
     arguments = ["--portal", "127.0.0.1:0", "--volume", "1M,vendor=ACME,product=LUN,revision=7"]
     options = parse_array_arguments([*arguments, *(f"--login={key}" for key in keys.split())])
     return closing(IscsiArray(ConfigSource.from_options(options)))

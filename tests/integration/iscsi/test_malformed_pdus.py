@@ -105,7 +105,7 @@ def _names(array: ArrayProcess) -> dict[str, str]:
     return {"InitiatorName": RUDE, "TargetName": array.iqn, "SessionType": "Normal"}
 
 
-Prelude = Callable[[RawInitiator, dict[str, str]], Sequence[EncodablePdu] | bytes]
+type Prelude = Callable[[RawInitiator, dict[str, str]], Sequence[EncodablePdu] | bytes]
 
 
 def _login(**fields: object) -> Prelude:

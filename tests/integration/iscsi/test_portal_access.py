@@ -42,7 +42,7 @@ WRITE = ScsiCommandPdu(
     expected_data_transfer_length=4096,
 )
 """A write of eight blocks without immediate data, so that the target sends an R2T."""
-LogIn = Callable[[str], Awaitable[RawInitiator]]
+type LogIn = Callable[[str], Awaitable[RawInitiator]]
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from tests.support.array_process import HOST, ArrayProcess, running_array
 from tests.support.cdbs import RESERVE_6, TEST_UNIT_READY, read_cdb
 from tests.support.client_tools import run_tool
 
-RequireTool = Callable[[str], str]
+type RequireTool = Callable[[str], str]
 ARGUMENTS = ("--portal", "127.0.0.1:0", "--portal", "127.0.0.1:0,5", "--volume", "1MiB", "--volume", "2MiB")
 ISID = bytes.fromhex("00023d000042")
 REPORT = build_command("REPORT TARGET PORT GROUPS", read=4096).cdb

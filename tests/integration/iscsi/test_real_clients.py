@@ -15,7 +15,7 @@ from tests.support.client_tools import patterned, run_tool
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 SIZE = 64 << 20
-RequireTool = Callable[[str], str]
+type RequireTool = Callable[[str], str]
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

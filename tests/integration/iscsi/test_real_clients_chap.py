@@ -31,7 +31,7 @@ RULES = (
     f"mutual-user={TARGET_USER},mutual-secret-file=array.secret",
     f"initiator=*pairvol-shim,chap-user={USER},chap-secret-file=host.secret",
 )
-RequireTool = Callable[[str], str]
+type RequireTool = Callable[[str], str]
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

@@ -32,7 +32,7 @@ class Host:
     nexus: ITNexus
 
     @classmethod
-    async def join(cls, array: ArrayUnderTest, name: str) -> "Host":
+    async def join(cls, array: ArrayUnderTest, name: str) -> Host:
         name = f"iqn.2026-11.org.pairvol:{name}"
         session = await array.connect(name, ISID)
         await session.execute(0, TEST_UNIT_READY)  # clears the power-on unit attention

@@ -33,9 +33,9 @@ CHUNKS = 60
 WRITERS = 3
 """The chunks straddle regions. Writer ``n`` has every third chunk, so the writers share all regions."""
 
-Share = tuple[int, ...]
+type Share = tuple[int, ...]
 """The stamps in the chunks of one writer."""
-Choices = list[list[Share]]
+type Choices = list[list[Share]]
 """The shares that each writer may have in an image."""
 
 

@@ -19,7 +19,7 @@ from target.testing.harness.waiting import wait_until
 from tests.support import handoff_loop
 from tests.support.snapshot_array import FILE, NEW, OLD, OTHER, SIZE_BYTES, list_states, read_snapshot, running
 
-Write = Callable[[Any], Awaitable[object]]
+type Write = Callable[[Any], Awaitable[object]]
 
 
 async def write_now(volume: Any) -> None:

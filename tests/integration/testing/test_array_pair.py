@@ -9,7 +9,7 @@ from pairvol.testing import ArrayPair, Device, ScsiStatus, UserError
 
 BLOCK = b"x" * 512
 CONFLICT = ScsiStatus.RESERVATION_CONFLICT
-PairFactory = Callable[..., ArrayPair]
+type PairFactory = Callable[..., ArrayPair]
 
 
 def test_race_has_one_winner(array_pair: ArrayPair) -> None:

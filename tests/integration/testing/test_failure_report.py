@@ -228,7 +228,7 @@ def test_site_loss_is_shown_with_its_sites_and_without_the_setup(failures: dict[
 def test_shims_of_a_lost_site_share_short_lines(failures: dict[str, str]) -> None:
     lines = [line.removeprefix("[a shim] ") for line in list_lines(failures["test_site_loss"]) if "[a shim]" in line]
     beginnings = ["host node-a: disconnected: ", "warning: cannot connect to ", "warning: lost the array: "]
-    assert len(lines) == len(beginnings) and all(map(str.startswith, sorted(lines), beginnings)), lines
+    assert len(lines) == len(beginnings) and all(map(str.startswith, sorted(lines), beginnings, strict=True)), lines
 
 
 def test_command_is_shown_with_its_port_its_fault_and_each_attempt(failures: dict[str, str]) -> None:

@@ -26,7 +26,7 @@ from target.testing.harness.processes import ChildProcess, free_port
 
 pytestmark = pytest.mark.slow
 
-PairFactory = Callable[..., ArrayPair]
+type PairFactory = Callable[..., ArrayPair]
 
 
 def choose_addresses() -> list[str]:

@@ -14,7 +14,7 @@ from target.replication.link.interface import LinkDown
 from target.replication.link.scheduler import LinkScheduler
 from target.runtime.eager import EagerFuture
 
-Condition = Callable[[Frame], bool]
+type Condition = Callable[[Frame], bool]
 
 
 class LinkListener(Protocol):

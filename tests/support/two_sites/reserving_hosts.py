@@ -25,7 +25,7 @@ NO_VOTE = (2, 0x8012)
 NOT_CURRENT = (2, 0x0400)
 PATH_UNAVAILABLE = (2, 0x040C)
 
-Answer = ScsiStatus | tuple[int, int]
+type Answer = ScsiStatus | tuple[int, int]
 """A status, or the sense key and ASC/ASCQ of a CHECK CONDITION."""
 
 
@@ -85,7 +85,7 @@ class Host:
         return await self.out(PrOutAction.RESERVE, kind=kind)
 
     async def preempt(
-        self, victim: "Host", kind: int = ReservationType.EXCLUSIVE_ACCESS, action: int = PrOutAction.PREEMPT
+        self, victim: Host, kind: int = ReservationType.EXCLUSIVE_ACCESS, action: int = PrOutAction.PREEMPT
     ) -> Answer:
         return await self.out(action, victim.key, kind)
 

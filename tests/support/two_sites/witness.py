@@ -25,7 +25,7 @@ class Witness:
         """Make the witness reachable from ``arrays`` only."""
         self.is_reachable = defaultdict(bool, {array.serial: True for array in arrays})
 
-    def client_for(self, array: _Array) -> "WitnessClient":
+    def client_for(self, array: _Array) -> WitnessClient:
         return WitnessClient(self, array)
 
 

@@ -18,7 +18,7 @@ from tests.system.clusters.table import row, table
 from tests.system.linux.guest import StepFailed
 from tests.system.linux.guest_files import GuestFiles, GuestFilesMissing
 
-Cell = tuple[str, str]
+type Cell = tuple[str, str]
 """One test case: (cluster name, fault name)."""
 
 

@@ -197,7 +197,7 @@ class GuestCluster:
         self.hosts = hosts
 
     @classmethod
-    async def start(cls, kind: Kind, files: GuestFiles, directory: Path) -> "GuestCluster":
+    async def start(cls, kind: Kind, files: GuestFiles, directory: Path) -> GuestCluster:
         """Start the sites and hosts, and wait until the cluster is healthy."""
         sites = await kind.sites.start(directory)
         cluster = cls(kind, sites, [Host(site, kind, files, sites) for site in SITES])
@@ -247,7 +247,7 @@ class GuestCluster:
         await asyncio.gather(*(host.restart() for host in lost))
         try:
             await self.until_whole(self.kind.timeout_seconds)
-        except (AssertionError, WaitTimeout):
+        except AssertionError, WaitTimeout:
             idle = [host for host in self.hosts if host.site not in self.active()]
             await asyncio.gather(*(host.restart() for host in idle))
             await self.until_whole()

@@ -20,7 +20,7 @@ _CALM_SECONDS = 4.0
 
 _POLL_SECONDS = 0.5
 
-Strike = Callable[[GuestCluster, int, int], Awaitable[None]]
+type Strike = Callable[[GuestCluster, int, int], Awaitable[None]]
 """A fault injector, called with the cluster, the P-VOL's site and the S-VOL's site."""
 
 

@@ -36,7 +36,7 @@ _NODE_PACKAGES = (
 SERVER_PACKAGES = ("lvm2", "mdadm", "fdisk", "xfsprogs")
 _SETUP_LINE = re.compile(r"(pairvol .* --script)( +\|.*)")
 
-Report = Callable[[str, object], None]
+type Report = Callable[[str, object], None]
 """pytest's ``record_property``, whose names and values are printed at the end of the run."""
 
 

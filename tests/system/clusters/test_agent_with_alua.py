@@ -46,7 +46,8 @@ class Owner:
 
     async def call_agent(self, action: str) -> None:
         variables = f"OCF_RESKEY_group=shop OCF_RESKEY_shim={SHIM} PYTHONPYCACHEPREFIX=/tmp/pyc"
-        await self.run(f"cd $PAIRVOL_ROOT; {variables} python3 -m initiator_shim.resource_agent {action}")
+        agent = "$PAIRVOL_VENV/bin/python -m initiator_shim.resource_agent"
+        await self.run(f"cd $PAIRVOL_ROOT; {variables} {agent} {action}")
 
     async def start(self) -> None:
         async def has_maps() -> bool:

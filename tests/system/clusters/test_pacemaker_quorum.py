@@ -69,7 +69,7 @@ TOLERATED_PAUSE_SECONDS = 8
 SG_RESERVATION_CONFLICT = "24"
 SG_UNIT_ATTENTION = "6"
 
-Fault = Callable[[QuorumCluster, Node, Node], Awaitable[None]]
+type Fault = Callable[[QuorumCluster, Node, Node], Awaitable[None]]
 """A function that injects a fault, checks which node continues, and ends the fault. It gets the owner and standby."""
 
 

@@ -30,7 +30,7 @@ _LOG_TAIL_LINES = 60
 _COMMAND_LINE_LIMIT = 4000
 """Limit on a serial line message; the tty line discipline accepts 4095 characters."""
 
-Variables = Mapping[str, object]
+type Variables = Mapping[str, object]
 """Environment variables of a step. Values are converted with str()."""
 
 
@@ -42,12 +42,12 @@ class StepFailed(AssertionError):
 class Step:
     """A script running in the guest. Its log is readable on the host while it runs."""
 
-    guest: "Guest"
+    guest: Guest
     number: int
     script: str
     log: Path
-    _announced: "asyncio.Queue[str | None]" = field(default_factory=asyncio.Queue)
-    _status: "asyncio.Future[int]" = field(default_factory=lambda: asyncio.get_running_loop().create_future())
+    _announced: asyncio.Queue[str | None] = field(default_factory=asyncio.Queue)
+    _status: asyncio.Future[int] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
 
     async def announces(self, word: str, within: float = STEP_SECONDS) -> str:
         """Wait for the script's ``announce WORD …`` and return the rest of that line.
@@ -132,7 +132,7 @@ class Guest:
         disks: Sequence[Path] = (),
         *,
         uses_seccomp: bool = False,
-    ) -> "Guest":
+    ) -> Guest:
         """Boot a guest with its own address in ``network``, and wait for its agent. Raises ProcessFailed.
 
         With ``disks``, a User-Mode Linux guest runs systemd, and keeps its files on the first, an ext4 image.

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 from target.testing.harness.processes import ROOT, ChildProcess
 
@@ -20,8 +20,6 @@ GUESTS = (1, 2, 3)
 _SETUP_SECONDS = 30.0
 _COMMAND_SECONDS = 60.0
 _CLONE_NEWNET = 0x40000000
-
-T = TypeVar("T")
 
 
 class Namespace:
@@ -52,7 +50,7 @@ class Namespace:
         """Wrap a command to run in this namespace. nsenter execs the command, so the PID is the command's."""
         return ["nsenter", f"--net=/proc/{self._holder.pid}/ns/net", "--", *command]
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         """Call ``function`` in a temporary thread in this namespace. Threads that it starts stay in the namespace."""
 
         def enter_and_call() -> T:

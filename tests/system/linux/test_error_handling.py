@@ -36,7 +36,7 @@ echo 0 >$driver/opts
 """A changed parameter can cause a unit attention, and every_nth can leave an error pending for the next option that
 uses it. One read with the option "recovered error" consumes both."""
 
-Result = dict[str, object]
+type Result = dict[str, object]
 """The result of one read; see ``read_probe.py``."""
 
 

@@ -30,7 +30,7 @@ from target.catalog.witness import WitnessSettings
 DEPTH = int(os.environ.get("PAIRVOL_CATALOG_DEPTH", "4"))
 NAME = "node"
 DB = VolumeMapping("1", "db")
-_Merge = Callable[[CatalogVersion, CatalogVersion], CatalogVersion]
+type _Merge = Callable[[CatalogVersion, CatalogVersion], CatalogVersion]
 
 
 @dataclass(frozen=True)
@@ -39,9 +39,9 @@ class Command:
 
     number: int
     verb: str
-    seen: frozenset["Command"]
+    seen: frozenset[Command]
 
-    def is_undone(self, commands: frozenset["Command"], *verbs: str) -> bool:
+    def is_undone(self, commands: frozenset[Command], *verbs: str) -> bool:
         return any(self in each.seen and each.verb in verbs for each in commands)
 
 
@@ -50,7 +50,7 @@ class Copy:
     version: CatalogVersion
     seen: frozenset[Command]
 
-    def list_changes(self, number: int) -> Iterator["Copy"]:
+    def list_changes(self, number: int) -> Iterator[Copy]:
         host = self.version.catalog.hosts.get(NAME)
         account = Account(NAME, str(number))
         changes: dict[str, Host | None] = {"add": Host(chap=account)}

@@ -63,7 +63,7 @@ class FakeImage:
     async def probe_monitors(self) -> None:
         await self.has_monitor.wait()
 
-    def create_snapshot(self, name: str) -> "asyncio.Future[None]":
+    def create_snapshot(self, name: str) -> asyncio.Future[None]:
         async def create() -> None:
             self.is_creating.set()
             await self.may_create.wait()
@@ -71,7 +71,7 @@ class FakeImage:
 
         return asyncio.create_task(create())
 
-    def remove_snapshot(self, name: str) -> "asyncio.Future[None]":
+    def remove_snapshot(self, name: str) -> asyncio.Future[None]:
         self.snapshots.pop(name, None)
         return asyncio.create_task(asyncio.sleep(0))
 
@@ -83,7 +83,7 @@ class FakeImage:
             raise ImageUnusable("no such snapshot")
         return self.snapshots[name][offset_bytes : offset_bytes + length_bytes]
 
-    def read_mapped_ranges(self, offset_bytes: int, length_bytes: int) -> "asyncio.Future[MappedRanges]":
+    def read_mapped_ranges(self, offset_bytes: int, length_bytes: int) -> asyncio.Future[MappedRanges]:
         mapped = MappedRanges([(offset_bytes, length_bytes)], offset_bytes + length_bytes)
         return asyncio.create_task(asyncio.sleep(0, mapped))
 

@@ -21,7 +21,7 @@ OTHER = ITNexus("iqn.2026-11.org.example:host-b", bytes.fromhex("800000000002"))
 LUN = 3
 UNIT_ATTENTION = SenseData(0x6, 0x2903)
 
-Answer = ScsiOutcome | SessionError | None
+type Answer = ScsiOutcome | SessionError | None
 """A scripted response of the array. None means GOOD."""
 
 
@@ -76,7 +76,7 @@ class ScriptedArray:
         self.log.append((name, command.expected_epoch))
         return self._answer(self.withdrawals if command.service_action is PairOut.WITHDRAW else self.verbs)
 
-    def _answer(self, script: "list[PairStatus | Answer] | list[Answer]") -> ScsiOutcome:
+    def _answer(self, script: list[PairStatus | Answer] | list[Answer]) -> ScsiOutcome:
         answer = script.pop(0) if len(script) > 1 else script[0]
         if isinstance(answer, SessionError):
             raise answer

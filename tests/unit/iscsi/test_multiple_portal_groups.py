@@ -63,7 +63,7 @@ class Nexuses:
         self.here.remove(nexus)
 
 
-Connect = Callable[[int], Awaitable[PortalClient]]
+type Connect = Callable[[int], Awaitable[PortalClient]]
 
 
 @pytest.fixture

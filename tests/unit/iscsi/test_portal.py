@@ -89,7 +89,7 @@ class FakeScsiPort:
         self.log.append(f"lost {nexus.isid[-1]}")
 
 
-Connect = Callable[[], Awaitable[PortalClient]]
+type Connect = Callable[[], Awaitable[PortalClient]]
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from target.runtime.eager import EagerFuture
 class Run:
     """An eager run of a coroutine that awaits ``futures`` in turn, and returns the sum of their results."""
 
-    def __init__(self, *futures: "asyncio.Future[int]") -> None:
+    def __init__(self, *futures: asyncio.Future[int]) -> None:
         async def add() -> int:
             return sum([await future for future in futures])
 

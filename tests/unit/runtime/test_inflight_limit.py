@@ -12,7 +12,7 @@ async def _hold(limit: InflightLimit, size: int, begun: list[int], end: asyncio.
     limit.release(taken)
 
 
-async def _begun(limit: InflightLimit, *sizes: int) -> tuple[list[int], list["asyncio.Task[None]"], asyncio.Event]:
+async def _begun(limit: InflightLimit, *sizes: int) -> tuple[list[int], list[asyncio.Task[None]], asyncio.Event]:
     begun: list[int] = []
     end = asyncio.Event()
     tasks = [asyncio.create_task(_hold(limit, size, begun, end)) for size in sizes]
@@ -21,7 +21,7 @@ async def _begun(limit: InflightLimit, *sizes: int) -> tuple[list[int], list["as
     return begun, tasks, end
 
 
-async def _ended(tasks: list["asyncio.Task[None]"], end: asyncio.Event) -> None:
+async def _ended(tasks: list[asyncio.Task[None]], end: asyncio.Event) -> None:
     end.set()
     await asyncio.wait_for(asyncio.gather(*tasks), 30)
 

@@ -63,7 +63,7 @@ def test_logs_are_followed_among_many_random_writes() -> None:
 class LogBench(Bench):
     """A volume with the data ``OLD`` in snapshot 1."""
 
-    async def prepare(self, kind: SnapshotKind = SnapshotKind.USER) -> "LogBench":
+    async def prepare(self, kind: SnapshotKind = SnapshotKind.USER) -> LogBench:
         self.disk = FakeDisk(len(OLD))
         self.disk.enable_fast_path()
         await self.disk.write(0, OLD)

@@ -70,7 +70,7 @@ class Gate(NetworkVolume):
         self._at_once = at_once
         self.open_gate()
 
-    def request(self) -> "asyncio.Future[Any]":
+    def request(self) -> asyncio.Future[Any]:
         answer: asyncio.Future[Any] = asyncio.Future()
 
         def done(result: Any) -> None:

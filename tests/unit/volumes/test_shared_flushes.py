@@ -81,7 +81,7 @@ def _open_at_the_end(volume: FileVolume, disk: GatedDisk):
     disk.open()
 
 
-def submit(volume: FileVolume, *offsets: int) -> "asyncio.Future[Exception | None]":
+def submit(volume: FileVolume, *offsets: int) -> asyncio.Future[Exception | None]:
     """Submit a batch of FUA writes, or a flush if there are no ``offsets``."""
     result: asyncio.Future[Exception | None] = asyncio.Future()
 
@@ -94,7 +94,7 @@ def submit(volume: FileVolume, *offsets: int) -> "asyncio.Future[Exception | Non
     return result
 
 
-async def start_commit(volume: FileVolume, disk: GatedDisk) -> tuple["asyncio.Future[Exception | None]", Sync]:
+async def start_commit(volume: FileVolume, disk: GatedDisk) -> tuple[asyncio.Future[Exception | None], Sync]:
     await volume.write(0, PAGE)
     return submit(volume), await disk.next_sync()
 

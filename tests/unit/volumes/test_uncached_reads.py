@@ -44,7 +44,7 @@ class ColdDisk:
         monkeypatch.setattr(os, "pread", self._pread)
         monkeypatch.setattr(os, "posix_fadvise", self._fadvise)
 
-    def submit(self, *numbers: int) -> "asyncio.Future[Any] | None":
+    def submit(self, *numbers: int) -> asyncio.Future[Any] | None:
         result = asyncio.get_running_loop().create_future()
         is_started = self.volume.submit_reads([(number * PAGE, PAGE) for number in numbers], result.set_result)
         assert not result.done()

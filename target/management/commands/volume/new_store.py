@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeAlias
 
 from storage_model.errors import UserError
 from storage_model.process.atomic_files import sync_parent_directory
@@ -43,7 +42,7 @@ from target.volumes.volume_identity import read_volume_id
 
 log = logging.getLogger("pairvol.management")
 
-StoreGuard: TypeAlias = Callable[[PairControl], AbstractAsyncContextManager[None]]
+type StoreGuard = Callable[[PairControl], AbstractAsyncContextManager[None]]
 """A function that marks a replica as quarantined, and keeps its pair from changing during the block."""
 
 

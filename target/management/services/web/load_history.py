@@ -17,7 +17,7 @@ from target.scsi.unit.io_statistics import IoStatistics
 SAMPLE_SECONDS = 10.0
 MAX_SAMPLES = 360
 
-_Totals = tuple[float, ...]
+type _Totals = tuple[float, ...]
 """The operations, the sum of their latencies in seconds, and their bytes, for three kinds. The last has no bytes."""
 _ZERO: _Totals = (0.0,) * 8
 
@@ -44,7 +44,7 @@ class _Series:
         self._totals = totals
         if totals == before:
             return None
-        self.append(number, increase := tuple(map(sub, totals, before)))
+        self.append(number, increase := tuple(map(sub, totals, before, strict=True)))
         return increase
 
     def append(self, number: int, increase: _Totals) -> None:
@@ -94,7 +94,7 @@ class LoadHistory:
             hosts = statistics.sum_hosts()
             totals = _list_totals(hosts.reads, hosts.writes, hosts.flushes)
             if increase := self._volumes[name].observe(self._number, statistics, totals):
-                total = tuple(map(add, total, increase))
+                total = tuple(map(add, total, increase, strict=True))
         self._all_volumes.append(self._number, total)
 
         if link is not None:

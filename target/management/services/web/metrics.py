@@ -35,7 +35,7 @@ _IO_COUNTERS = (
     ("pairvol_writes", "writes", "Write commands from hosts."),
     ("pairvol_written_bytes", "written_bytes", "Bytes that hosts have written."),
 )
-_Json = Mapping[str, Any]
+type _Json = Mapping[str, Any]
 _DIRECTIONS = {"reads": "read", "writes": "write", "flushes": "flush"}
 """The value of the ``direction`` label for each key of an ``IoReport``."""
 _BUCKETS = *map(str, LATENCY_BUCKETS_SECONDS), "+Inf"

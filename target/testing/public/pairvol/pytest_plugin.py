@@ -4,8 +4,6 @@ pytest loads this module in every run, so it imports pairvol only when a fixture
 under pytest 6, which has neither ``Stash`` nor ``specname``.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import time
@@ -96,7 +94,7 @@ def pytest_fixture_post_finalizer(fixturedef: pytest.FixtureDef[Any]) -> None:
 
 
 @pytest.hookimpl(hookwrapper=True)
-def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, None]:
+def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any]:
     """Give a failed test its commands and events, in place of the log sections that would only repeat them."""
     outcome = yield
     recording = _RECORDINGS.get(item.config)

@@ -38,7 +38,7 @@ class Host:
         account: HostAccount,
         array: ManagedSite,
         random: Random,
-        numbers: "itertools.count[int]",
+        numbers: itertools.count[int],
         histories: list[list[Operation]],
     ) -> None:
         self.name = account.iqn.partition(":")[2]

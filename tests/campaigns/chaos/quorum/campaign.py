@@ -11,7 +11,6 @@ from enum import StrEnum
 from pathlib import Path
 from random import Random
 from statistics import median
-from typing import TypeVar
 
 from initiator_shim.config import ShimConfig
 from initiator_shim.initiator.transport import DEFAULT_ISID
@@ -28,8 +27,6 @@ from tests.campaigns.chaos.quorum.history import ClusterHistory
 from tests.campaigns.chaos.quorum.nodes import QUORUM_LUN, ChaosCluster, Node
 from tests.campaigns.simulation.clients import Client
 from tests.support.managed_sites import ManagedSite, ManagedSites
-
-T = TypeVar("T")
 
 _DATA_LUN = 1
 _FAILOVER_SECONDS = 60.0
@@ -212,7 +209,7 @@ class Races:
                 self.journal.violated(f"{log} contains a traceback")
 
 
-async def _within(seconds: float, work: Awaitable[T], otherwise: str) -> T:
+async def _within[T](seconds: float, work: Awaitable[T], otherwise: str) -> T:
     try:
         return await asyncio.wait_for(work, seconds)
     except TimeoutError:

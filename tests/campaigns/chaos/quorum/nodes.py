@@ -60,11 +60,11 @@ class ChaosCluster:
     """The probability that a node, from its boot on, sends paced renewals. The others send a plain RESERVE."""
     arming_poll_seconds: float = _POLL_SECONDS
     is_enabled: asyncio.Event = field(default_factory=asyncio.Event)
-    nodes: dict[str, "Node"] = field(default_factory=dict)
+    nodes: dict[str, Node] = field(default_factory=dict)
     writers: dict[int, str] = field(default_factory=dict)
     """The node that has sent each block value, until the simulator sees it on a disk."""
 
-    async def wait_for_service(self) -> "Node":
+    async def wait_for_service(self) -> Node:
         """Return a node as soon as it has renewed and written to all data volumes with commands sent from now on."""
         began = time.monotonic()
         while True:

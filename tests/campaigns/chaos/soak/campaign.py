@@ -7,7 +7,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 from random import Random
-from typing import TypeVar
 
 from storage_model.errors import PairvolError, UserError
 from target.api.health_report import Level
@@ -36,8 +35,6 @@ _SNAPSHOT_EXISTS = "already has a snapshot"
 _ROUNDS_PER_RESTORE = 8
 _RESTORES = (("db", "shop", "restored"), ("data", "files", "restored-data"))
 """Each volume with its group, and its name after ``backup restore GROUP --as restored``."""
-
-T = TypeVar("T")
 
 
 class Soak:
@@ -76,7 +73,7 @@ class Soak:
     def _progress(self) -> float:
         return (time.monotonic() - self._began) / self._seconds
 
-    def _shuffle_forever(self, items: Sequence[T]) -> Iterator[T]:
+    def _shuffle_forever[T](self, items: Sequence[T]) -> Iterator[T]:
         while True:
             yield from self._random.sample(items, len(items))
 

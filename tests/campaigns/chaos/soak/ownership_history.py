@@ -53,7 +53,7 @@ class _Pending:
     who: str
     stage: _Stage = _Stage.OPEN
 
-    def at(self, stage: _Stage) -> "_Pending":
+    def at(self, stage: _Stage) -> _Pending:
         return _Pending(self.number, self.request, self.who, stage)
 
 
@@ -90,18 +90,18 @@ class _World:
     def find(self, number: int) -> _Pending:
         return next(each for each in self.pending if each.number == number)
 
-    def without(self, number: int) -> "_World":
+    def without(self, number: int) -> _World:
         """Return the state in which a request has ended, and has no further effect."""
         return replace(self, pending=self.pending - {self.find(number)})
 
-    def with_late_effects(self, number: int) -> "_World":
+    def with_late_effects(self, number: int) -> _World:
         """Return the state in which a request has ended, and may still do what it has not done yet."""
         pending = self.find(number)
         effects = _REMAINING_EFFECTS.get((pending.request, pending.stage), ())
         late = {_Late(number, pending.who, effect) for effect in effects}
         return replace(self.without(number), late=self.late | late)
 
-    def steps(self) -> "Iterator[_World]":
+    def steps(self) -> Iterator[_World]:
         """Yield the successors."""
         for pending in self.pending:
             for stage, owner, armed in self._step(pending):

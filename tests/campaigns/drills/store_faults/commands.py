@@ -9,7 +9,7 @@ from tests.campaigns.drills.store_faults.installation import SitesWithBystander,
 from tests.support.hosts import REGIONS, VOLUME_BYTES
 from tests.support.managed_sites import ManagedSite
 
-Effect = Callable[[SitesWithBystander, ManagedSite], Awaitable[bool]]
+type Effect = Callable[[SitesWithBystander, ManagedSite], Awaitable[bool]]
 """A function that returns True if a site shows the effect of a command."""
 
 

@@ -15,7 +15,7 @@ from tests.campaigns.simulation.management.steps import query
 from tests.campaigns.simulation.management.world import ADDRESSES, World
 from tests.campaigns.simulation.management.writer import Writer
 
-Scenario = Callable[[World], Coroutine[Any, Any, None]]
+type Scenario = Callable[[World], Coroutine[Any, Any, None]]
 SCENARIOS: list[Scenario] = []
 OTHER = "iqn.2026-11.org.example:other"
 _SETTLE_SECONDS = 12.0

@@ -12,7 +12,7 @@ from contextvars import Context
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from target.assembly.running_array import import_deferred_modules
 from target.backup.vault.setup import init_vault
@@ -34,8 +34,6 @@ _BUSY_PAUSE_SECONDS = 0.02
 _SETUP_SEED = 1 << 32
 """No scenario has this seed. With the same one, it would generate the IDs of the existing volumes again."""
 _LOG_LINES = 400
-
-T = TypeVar("T")
 
 
 class Fault(StrEnum):
@@ -86,7 +84,7 @@ class Lab:
             verbose=self._is_verbose and fault is not None,
         )
 
-    def run_scenario(
+    def run_scenario[T](
         self,
         scenario: Callable[[World], Coroutine[Any, Any, T]],
         *,
@@ -121,7 +119,7 @@ class Lab:
             raise result
         return result
 
-    def _simulate(
+    def _simulate[T](
         self, world: World, scenario: Callable[[World], Coroutine[Any, Any, T]], verbose: bool
     ) -> T | CellFailed:
         results: list[T] = []

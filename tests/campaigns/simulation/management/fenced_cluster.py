@@ -106,7 +106,7 @@ class FencedCluster:
     rival: Node
 
     @classmethod
-    async def create(cls, world: World, *, rival_site: str = "paris") -> "FencedCluster":
+    async def create(cls, world: World, *, rival_site: str = "paris") -> FencedCluster:
         await world.must("volume add quorum 1M --quorum --group shop")
         await world.must("volume add data 1M --group shop")
         nodes = []

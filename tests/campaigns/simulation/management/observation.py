@@ -12,7 +12,7 @@ from tests.campaigns.simulation.management.state_disk import FileImage
 from tests.campaigns.simulation.management.world import VAULT, World
 from tests.campaigns.simulation.management.writer import Writer
 
-State = dict[str, str]
+type State = dict[str, str]
 """A description of each volume, host, snapshot and other subject, by site and name."""
 
 _RECORDS = "site.json", "catalog.json", "intents.json", "vault.json"

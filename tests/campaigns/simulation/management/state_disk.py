@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TypeAlias
 
 _DATABASE_FILES = ("metadata.sqlite", "metadata.sqlite-wal")
 
@@ -27,7 +26,7 @@ class FileImage:
     mtime_ns: int = 0
 
     @classmethod
-    def read(cls, path: Path) -> "FileImage":
+    def read(cls, path: Path) -> FileImage:
         with path.open("rb", buffering=0) as file:
             status = os.fstat(file.fileno())
             attributes = {name: os.getxattr(path, name) for name in os.listxattr(path) if name.startswith("user.")}
@@ -44,7 +43,7 @@ class FileImage:
         os.utime(path, ns=(self.mtime_ns, self.mtime_ns))
 
 
-Image: TypeAlias = dict[str, "FileImage | Image"]
+type Image = dict[str, FileImage | Image]
 """The entries of a directory."""
 
 

@@ -20,8 +20,8 @@ from tests.campaigns.simulation.management.world import START_SECONDS, VAULT, Wo
 from tests.support.cdbs import SYNCHRONIZE_CACHE, read_cdb, write_cdb
 from tests.support.hand_written_sites import BLOCK
 
-Scenario = Callable[[World], Coroutine[Any, Any, None]]
-HostSettings = dict[str, Any]
+type Scenario = Callable[[World], Coroutine[Any, Any, None]]
+type HostSettings = dict[str, Any]
 """The output of ``host add --json``."""
 SIZE_BYTES = 1 << 20
 _STEP_BYTES = 4 * REGION_BYTES

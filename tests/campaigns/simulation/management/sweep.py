@@ -11,15 +11,13 @@ from functools import cache, partial
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory, mkdtemp
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.campaigns.simulation.management.cell import CellFailed, Fault, Lab, Outcome
 from tests.campaigns.simulation.management.invocations import INVOCATIONS, Invocation
 from tests.campaigns.simulation.management.mutants import apply_mutant
 from tests.campaigns.simulation.management.stops import STOPS, Stop, StopOutcome
 from tests.campaigns.simulation.management.world import World
-
-FaultT = TypeVar("FaultT", bound=StrEnum)
 
 
 class Verdict(StrEnum):
@@ -57,7 +55,7 @@ class Selection:
         subjects: Sequence[Invocation | Stop] = STOPS if self.are_stops else INVOCATIONS
         return [each for each in subjects if any(fnmatchcase(each.name, name) for name in names)]
 
-    def list_cells(self, name: str, faults: Sequence[FaultT], steps: int) -> list[tuple[FaultT, int]]:
+    def list_cells[FaultT: StrEnum](self, name: str, faults: Sequence[FaultT], steps: int) -> list[tuple[FaultT, int]]:
         """Return the fault and the step of each selected cell of the command or stop ``name``, which has ``steps``."""
         patterns = [pattern + "/*" * (2 - pattern.count("/")) for pattern in self.patterns]
         cells = [

@@ -30,7 +30,7 @@ from tests.campaigns.simulation.management.steps import (
 from tests.campaigns.simulation.management.world import ADDRESSES, World
 from tests.campaigns.simulation.management.writer import Writer
 
-Simulate = Callable[[Scenario], None]
+type Simulate = Callable[[Scenario], None]
 HOST = "iqn.2026-11.org.example:app"
 NEIGHBOUR = "iqn.2026-11.org.example:neighbour"
 PASSIVE = "--active-passive --auto-failover"

@@ -17,7 +17,7 @@ from tests.campaigns.simulation.management.steps import GOOD_DATA, Scenario, fil
 from tests.campaigns.simulation.management.world import ADDRESSES, World
 from tests.support.cdbs import RESERVE_6, TEST_UNIT_READY
 
-Simulate = Callable[[Scenario], None]
+type Simulate = Callable[[Scenario], None]
 ACTIVE = "--active-active"
 PASSIVE = "--active-passive --auto-failover"
 BOTH = ("berlin", "paris")
@@ -43,7 +43,7 @@ async def start_host(
     return host
 
 
-def begin_stop(world: World, site: str) -> "asyncio.Task[None]":
+def begin_stop(world: World, site: str) -> asyncio.Task[None]:
     machine = world.sites[site]
     return machine.process.start(machine.array.prepare_stop(lambda progress: None))
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from tests.campaigns.simulation.management.steps import Scenario, query
 from tests.campaigns.simulation.management.world import World
 
-Simulate = Callable[[Scenario], None]
+type Simulate = Callable[[Scenario], None]
 
 
 async def add_without_a_mode(world: World) -> None:

@@ -19,7 +19,7 @@ from tests.campaigns.simulation.management.world import World
 _GOOD = ScsiStatus.GOOD
 _CONFLICT = ScsiStatus.RESERVATION_CONFLICT
 _SLOW_SECONDS = DEFAULT_DEADLINE_SECONDS + 0.3
-_Action = Callable[[World, FencedCluster], Awaitable[None]]
+type _Action = Callable[[World, FencedCluster], Awaitable[None]]
 
 
 async def _lose_slowly(

@@ -10,7 +10,7 @@ import pytest
 from tests.campaigns.simulation.management.steps import Scenario
 from tests.campaigns.simulation.management.world import World
 
-Simulate = Callable[[Scenario], None]
+type Simulate = Callable[[Scenario], None]
 
 
 async def add_volume(world: World, options: str, round_trip_seconds: float) -> str:

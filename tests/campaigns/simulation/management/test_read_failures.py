@@ -26,7 +26,7 @@ from tests.campaigns.simulation.management.steps import (
 )
 from tests.campaigns.simulation.management.world import World
 
-Simulate = Callable[[Scenario], None]
+type Simulate = Callable[[Scenario], None]
 
 WHOLE_DISK = range(SIZE_BYTES)
 ONE_BLOCK = range(8192, 12288)

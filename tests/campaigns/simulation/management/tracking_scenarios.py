@@ -25,7 +25,7 @@ from tests.campaigns.simulation.management.world import START_SECONDS, World
 from tests.support.fake_disk import FakeDisk
 from tests.support.vault_bench import as_image
 
-Scenario = Callable[[World], Coroutine[Any, Any, None]]
+type Scenario = Callable[[World], Coroutine[Any, Any, None]]
 SCENARIOS: list[Scenario] = []
 _SIZE_BYTES = 1 << 20
 _WRITE_BYTES = 4096
@@ -48,7 +48,7 @@ class _Backup:
     token: str
 
     @classmethod
-    async def add(cls, world: World, name: str) -> "_Backup":
+    async def add(cls, world: World, name: str) -> _Backup:
         """Give the volume some data and its first point, with berlin as the primary site."""
         backup = cls(world, name, await world.start_vault())
         await world.must("pair swap db --to berlin")

@@ -96,7 +96,7 @@ class Reply:
 class Site:
     """The machine of one site, and its array."""
 
-    def __init__(self, world: "World", name: str, root: Path, image: Image) -> None:
+    def __init__(self, world: World, name: str, root: Path, image: Image) -> None:
         self.name = name
         self.machine = world.network.machine(MACHINES[name])
         self.disk = StateDisk(root / name, image)
@@ -286,7 +286,7 @@ class World(Environment):
     def _make_thread(self, target: Callable[..., object], args: tuple[object, ...] = (), **_: object) -> object:
         return SimpleNamespace(start=lambda: self._run_in_thread(partial(target, *args)))
 
-    def _run_in_thread(self, work: Callable[[], object]) -> "asyncio.Future[Any]":
+    def _run_in_thread(self, work: Callable[[], object]) -> asyncio.Future[Any]:
         future: EagerFuture[Any] = EagerFuture(loop=self.loop)
 
         def run() -> None:

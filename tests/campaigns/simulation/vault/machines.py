@@ -4,7 +4,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
-from typing import Any, TypeAlias
+from typing import Any
 
 from storage_model import checksum
 from storage_model.snapshot import SnapshotRecord
@@ -23,7 +23,7 @@ BLOCK_BYTES = 32 << 10
 """Half a region, so that writes and volumes can end inside one."""
 _ZERO_BLOCK = bytes(BLOCK_BYTES)
 
-State: TypeAlias = Mapping[str, Mapping[int, int]]
+type State = Mapping[str, Mapping[int, int]]
 """The data of a group: the result of :func:`summarize` for each volume."""
 
 

@@ -5,8 +5,9 @@ from collections.abc import Callable, Sequence
 from itertools import groupby
 
 from storage_model.errors import UserError
+from storage_model.formats import Request
 from storage_model.volume import VolumeError
-from target.api.command import CommandSpec, RequestT, ResultT
+from target.api.command import CommandSpec
 from target.backup.model.policy import Rules
 from target.backup.model.protocol import (
     COMMIT,
@@ -77,7 +78,9 @@ class VaultServer(Server):
 
     # Network
 
-    async def call(self, spec: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
+    async def call[RequestT: Request, ResultT](
+        self, spec: CommandSpec[RequestT, ResultT], request: RequestT
+    ) -> ResultT:
         """Lose or delay some requests and replies. Like ``VaultClient``, repeat only the requests for data."""
         while self.random.random() < self.loss_rate * (10 if isinstance(request, WriteRequest) else 1):
             kind, delay = self.random.choice((("lost request", 1e9), ("lost reply", 0), ("late request", 0.5)))
@@ -92,7 +95,7 @@ class VaultServer(Server):
             raise result
         return result
 
-    async def _execute(
+    async def _execute[RequestT: Request, ResultT](
         self, spec: CommandSpec[RequestT, ResultT], request: RequestT, delay_seconds: float
     ) -> ResultT | UserError:
         await asyncio.sleep(delay_seconds)

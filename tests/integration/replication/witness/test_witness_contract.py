@@ -25,7 +25,7 @@ from tests.support.link_certificates import Authority
 from tests.support.witness_process import EtcdProcess, SecureWitnessProcess, WitnessProcess
 from tests.support.witnesses import enable_authentication
 
-Document = dict[str, Any]
+type Document = dict[str, Any]
 INVALID_ARGUMENT = 3
 
 

@@ -51,7 +51,7 @@ def fill(point: int, region: int) -> bytes:
 class History(VaultBench):
     """A vault with four ``points``, and the ``data`` of each by its ID."""
 
-    async def fill(self, seed: int = 0) -> "History":
+    async def fill(self, seed: int = 0) -> History:
         await self.start(seed)
         self.data: dict[str, bytes] = {}
         self.points = [await self.change(number, *regions) for number, regions in enumerate(_CHANGES)]

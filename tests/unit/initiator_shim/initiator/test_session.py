@@ -1,7 +1,6 @@
 """The initiator's session state machine, tested against handwritten PDUs."""
 
 from dataclasses import dataclass, field, replace
-from typing import TypeVar
 
 import pytest
 
@@ -47,8 +46,6 @@ from tests.support.cdbs import TEST_UNIT_READY, read_cdb, write_cdb
 PARAMETERS = LoginParameters("iqn.2026-11.org.example:host", bytes.fromhex("800000000001"), "iqn.2026-11.org.example:t")
 ANSWER = {"InitialR2T": "No", "ImmediateData": "Yes", "FirstBurstLength": "1024", "MaxRecvDataSegmentLength": "512"}
 
-T = TypeVar("T", bound=Pdu)
-
 
 @dataclass
 class Bench:
@@ -63,7 +60,7 @@ class Bench:
     def sent(self) -> list[Pdu]:
         return [decode_pdu(raw) for raw in self._stream.receive_data(b"".join(self.session.data_to_send()))]
 
-    def sent_one(self, kind: type[T]) -> T:
+    def sent_one[T: Pdu](self, kind: type[T]) -> T:
         (pdu,) = self.sent()
         assert isinstance(pdu, kind)
         return pdu
@@ -74,7 +71,7 @@ class Bench:
         self.events += events
         return events
 
-    def log_in(self, answer: dict[str, str] | None = None, max_cmd_sn: int = 32) -> "Bench":
+    def log_in(self, answer: dict[str, str] | None = None, max_cmd_sn: int = 32) -> Bench:
         self.sent()
         self.receive(login_response({"AuthMethod": "None"}, Stage.SECURITY_NEGOTIATION, stat_sn=0))
         self.sent()

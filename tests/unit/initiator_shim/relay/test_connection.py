@@ -52,7 +52,7 @@ class Portal:
 
     array: Address = field(default_factory=lambda: Address("127.0.0.1", 0))
     receive_buffer: memoryview = field(default_factory=lambda: memoryview(bytearray(1 << 16)))
-    splice_pipe: "CountingSplicePipe" = field(default_factory=lambda: CountingSplicePipe())
+    splice_pipe: CountingSplicePipe = field(default_factory=lambda: CountingSplicePipe())
     reply_throttle: InputThrottle = field(default_factory=InputThrottle)
     connections: list[RelayedConnection] = field(default_factory=list)
     events: list[Event] = field(default_factory=list)

@@ -22,8 +22,8 @@ from target.management.setup.site_directory import Joins, SiteDirectory
 from target.testing.harness.processes import ROOT, free_port
 from tests.support.configuration import load_configuration
 
-Run = Callable[[str], dict]
-Refused = Callable[[str], str]
+type Run = Callable[[str], dict]
+type Refused = Callable[[str], str]
 
 
 @pytest.fixture

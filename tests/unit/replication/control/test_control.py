@@ -25,7 +25,7 @@ from tests.support.two_sites.pairs import Pair, refusal
 async def refused_write(site: Site, lba: int = 0) -> bool:
     try:
         return not await site.write(lba, "unwanted")
-    except (CheckCondition, NotReady):
+    except CheckCondition, NotReady:
         return True
 
 

@@ -44,7 +44,7 @@ async def register(
     return holder, rival
 
 
-def start_write(writer: Host) -> "asyncio.Task[TaskOutcome]":
+def start_write(writer: Host) -> asyncio.Task[TaskOutcome]:
     return asyncio.create_task(execute_batched(writer.site.server, writer.task(write_cdb(0), block("new"))))
 
 

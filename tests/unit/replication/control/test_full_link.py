@@ -30,7 +30,7 @@ async def pair() -> AsyncIterator[ActiveActive]:
         yield pair
 
 
-async def queue_write(site: Site, text: str) -> "asyncio.Task[TaskOutcome]":
+async def queue_write(site: Site, text: str) -> asyncio.Task[TaskOutcome]:
     """Fill the link in the direction away from ``site``, and start a write that waits for it."""
     window = SendWindow()
     window.free_bytes = 0

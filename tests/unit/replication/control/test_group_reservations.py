@@ -36,7 +36,7 @@ class Volume:
     at_b: Host
 
     @classmethod
-    def of(cls, group: Group, pair: str) -> "Volume":
+    def of(cls, group: Group, pair: str) -> Volume:
         a = group.a.members[pair]
         b = group.b.members[pair]
         return cls(a, b, host(a, f"{pair}-a", 0xA), host(b, f"{pair}-b", 0xB))

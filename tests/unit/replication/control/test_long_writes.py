@@ -62,7 +62,7 @@ async def count_pieces(pair: ActiveActive, site: Site, fua: bool = False) -> int
     return sum(frame.type in (FrameType.WRITE, FrameType.FORWARD_WRITES) for frame in pair.wire.delivered)
 
 
-async def start_yielding(pair: ActiveActive, site: Site, tag: int = 7) -> "asyncio.Task[TaskOutcome]":
+async def start_yielding(pair: ActiveActive, site: Site, tag: int = 7) -> asyncio.Task[TaskOutcome]:
     """Start a long write beside a neighbour, and let it run until it must wait."""
     await read_neighbour(site)
     task = ScsiTask(site.nexus(), 0, tag, write_cdb(0, COUNT), block("long") * COUNT)

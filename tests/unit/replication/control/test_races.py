@@ -127,7 +127,7 @@ class Race:
         control = site.control
         try:
             good = await site.write(lba, text, host)
-        except (CheckCondition, VolumeError):
+        except CheckCondition, VolumeError:
             return  # a failed write may be applied, now or by a later copy
         finally:
             self.in_flight.discard(text)
@@ -148,7 +148,7 @@ class Race:
         self.split_in_doubt = True
         try:
             await site.do(PairVerb.SPLIT)
-        except (PairRefused, VolumeError):
+        except PairRefused, VolumeError:
             pass
         else:
             self.split_in_doubt = False

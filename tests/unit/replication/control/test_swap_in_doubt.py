@@ -48,7 +48,7 @@ async def is_open(site: Site) -> bool:
         return False
 
 
-async def start_blocked_write(stage: Pair | Group, site: Site) -> tuple[Extents, "asyncio.Task[bool]"]:
+async def start_blocked_write(stage: Pair | Group, site: Site) -> tuple[Extents, asyncio.Task[bool]]:
     """Start a write that waits inside the gate. Return the range lock that blocks it, and its task."""
     held = [(0, 1 << 20)]
     assert site.replica.range_lock.try_acquire(held)

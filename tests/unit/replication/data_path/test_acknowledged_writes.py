@@ -40,7 +40,7 @@ async def test_link_lost_anywhere_in_a_resync_loses_no_acknowledged_write(
             if await site.write(201, f"meanwhile at {site.name}"):
                 assert await site.read(201) == f"meanwhile at {site.name}"
                 latest = f"meanwhile at {site.name}"
-        except (CheckCondition, NotReady):
+        except CheckCondition, NotReady:
             pass
     await pair.quiet()
     await pair.connect()

@@ -58,7 +58,7 @@ def record_confirms(pair: ActiveActive) -> list[int]:
     return seen
 
 
-def submit_read(site: Site, lba: int) -> "Completion[str] | None":
+def submit_read(site: Site, lba: int) -> Completion[str] | None:
     completion: Completion[str] = Completion()
 
     def on_read(result: Sequence[Buffer] | Exception) -> None:
@@ -67,12 +67,12 @@ def submit_read(site: Site, lba: int) -> "Completion[str] | None":
     return completion if site.volume.submit_reads([(lba * BLOCK, BLOCK)], on_read) else None
 
 
-async def text(completion: "Completion[str] | None") -> str:
+async def text(completion: Completion[str] | None) -> str:
     assert completion is not None
     return await completion
 
 
-async def texts(*reads: "Completion[str] | None") -> list[str]:
+async def texts(*reads: Completion[str] | None) -> list[str]:
     return await asyncio.wait_for(asyncio.gather(*map(text, reads)), 10)
 
 

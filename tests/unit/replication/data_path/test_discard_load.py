@@ -41,7 +41,7 @@ async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Pair]:
         yield pair
 
 
-async def start_commands(pair: Pair, kind: str) -> list[tuple[ScsiTask, "asyncio.Task[TaskOutcome]"]]:
+async def start_commands(pair: Pair, kind: str) -> list[tuple[ScsiTask, asyncio.Task[TaskOutcome]]]:
     """Start commands that together zero the whole volume, and let them run until all of them wait."""
     sender = host(pair.a, "trim", 0)
     tasks = []

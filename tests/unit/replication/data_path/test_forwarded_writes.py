@@ -47,7 +47,7 @@ def frames(pair: ActiveActive) -> list[Frame]:
     return seen
 
 
-def write(pair: ActiveActive, lba: int, text: str, *more_lbas: int) -> "Completion[int]":
+def write(pair: ActiveActive, lba: int, text: str, *more_lbas: int) -> Completion[int]:
     """Submit a batch of one-block writes at the S-VOL. The completion yields ``lba``."""
     completion: Completion[int] = Completion()
     writes = [(each * BLOCK, block(text)) for each in (lba, *more_lbas)]
@@ -55,15 +55,15 @@ def write(pair: ActiveActive, lba: int, text: str, *more_lbas: int) -> "Completi
     return completion
 
 
-async def outcomes(*writes: "Completion[int]") -> list[int | BaseException]:
+async def outcomes(*writes: Completion[int]) -> list[int | BaseException]:
     return await asyncio.gather(*map(_awaited, writes), return_exceptions=True)
 
 
-async def _awaited(completion: "Completion[int]") -> int:
+async def _awaited(completion: Completion[int]) -> int:
     return await asyncio.wait_for(_wait(completion), 10)
 
 
-async def _wait(completion: "Completion[int]") -> int:
+async def _wait(completion: Completion[int]) -> int:
     return await completion
 
 

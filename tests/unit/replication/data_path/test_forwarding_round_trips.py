@@ -149,7 +149,7 @@ async def test_read_modify_write_takes_one_round_trip(pair: ActiveActive, cdb: b
     assert pair.a.stored(0) == pair.b.stored(0) == "c"
 
 
-async def start(pair: ActiveActive, kind: str) -> "asyncio.Future[TaskOutcome]":
+async def start(pair: ActiveActive, kind: str) -> asyncio.Future[TaskOutcome]:
     cdb, data, _ = COMMANDS[kind]
     running = asyncio.ensure_future(execute(pair.b, cdb, data))
     await pair.quiet()

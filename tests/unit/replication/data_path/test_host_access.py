@@ -21,7 +21,7 @@ from tests.support.two_sites.link import answers_proposal, is_type
 from tests.support.two_sites.pairs import Pair, refusal
 from tests.support.two_sites.reserving_hosts import host
 
-Step = Callable[[Pair], Awaitable[object]]
+type Step = Callable[[Pair], Awaitable[object]]
 
 GOOD = "good"
 NO_DATA = (2, 0x0400)

@@ -50,7 +50,7 @@ async def pair() -> AsyncIterator[ActiveActive]:
         yield pair
 
 
-async def submit(site: Site, *lbas: int) -> "asyncio.Future[Any]":
+async def submit(site: Site, *lbas: int) -> asyncio.Future[Any]:
     result = asyncio.get_running_loop().create_future()
     assert site.volume.submit_reads([(lba * BLOCK, BLOCK) for lba in lbas], result.set_result)
     await asyncio.sleep(0)  # the batch starts in the next iteration

@@ -82,7 +82,7 @@ def get_disk(pair: ActiveActive) -> SlowDisk:
     return pair.a.disk.volume
 
 
-async def start_read_and_end_resync(pair: ActiveActive, cdb: bytes) -> "asyncio.Task[TaskOutcome]":
+async def start_read_and_end_resync(pair: ActiveActive, cdb: bytes) -> asyncio.Task[TaskOutcome]:
     disk = get_disk(pair)
     disk.is_ready.clear()
     disk.has_waiter.clear()

@@ -36,7 +36,7 @@ def _next_answer(pair: ActiveActive, fragment: bytes = b"") -> Condition:
     return condition
 
 
-async def _write_that_only_one_has(pair: ActiveActive) -> "asyncio.Task[bool]":
+async def _write_that_only_one_has(pair: ActiveActive) -> asyncio.Task[bool]:
     """Start a write that reaches only A, because the link fails at its frame."""
     assert await write(pair.a, 1, "old")
     pair.wire.cut_at(_is_write, delivered=False)

@@ -83,7 +83,7 @@ async def test_failed_disk_of_one_s_vol_suspends_whole_group(group: ActiveActive
     disk.repair()
 
 
-async def hang_s_vol_of_log(group: ActiveActiveGroup) -> "asyncio.Task[str | None]":
+async def hang_s_vol_of_log(group: ActiveActiveGroup) -> asyncio.Task[str | None]:
     """Let the disk watchdog time out on a read of the S-VOL of "log"; return the host's read."""
     log = group.b.members["log"]
     log.disk.volume.hold("read")

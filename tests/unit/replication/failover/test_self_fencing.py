@@ -31,7 +31,7 @@ _REGISTER = pr_out_cdb(PrOutAction.REGISTER_AND_IGNORE_EXISTING_KEY), bytes(8) +
 class Link:
     """One array's switch for the shared wire. Records the times at which it was turned off and on."""
 
-    def __init__(self, pair: "Watched") -> None:
+    def __init__(self, pair: Watched) -> None:
         self._pair = pair
         self.switched_at: list[float] = []
 

@@ -28,7 +28,7 @@ def stop_reading(end: End, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(end.stream, "resume_reading", lambda: None)
 
 
-def send_write(end: End, length: int) -> "asyncio.Future[Frame]":
+def send_write(end: End, length: int) -> asyncio.Future[Frame]:
     return asyncio.ensure_future(end.transport.request(Frame(FrameType.WRITE, payload=bytes(length))))
 
 

@@ -35,7 +35,7 @@ class Direction:
         self._busy_until = 0.0
         self._tasks: list[asyncio.Task[None]] = []
 
-    def connect(self, back: "Direction") -> None:
+    def connect(self, back: Direction) -> None:
         self.back = back
         self._probe()
         self.scheduler.set_window(self.window)

@@ -82,7 +82,7 @@ async def test_frames_of_every_size_go_both_ways(authority: Authority) -> None:
         assert a.losses == b.losses == 0
 
 
-Setup = Callable[[Authority, Authority], LinkTls | None]
+type Setup = Callable[[Authority, Authority], LinkTls | None]
 REFUSED: dict[str, tuple[Setup, Setup, str, str]] = {
     "another authority at the dialling end": (
         lambda _, other: tls_of(other, "30095"), lambda mine, _: tls_of(mine, "30096"),

@@ -31,7 +31,7 @@ def test_lock_agrees_with_a_set_of_bytes(steps: list[Extents | int]) -> None:
         held += [step] * is_possible
 
 
-async def start(lock: ExtentLock, offset: int, length: int) -> "asyncio.Task[Extents]":
+async def start(lock: ExtentLock, offset: int, length: int) -> asyncio.Task[Extents]:
     task = asyncio.create_task(lock.acquire(offset, length))
     await asyncio.sleep(0)
     return task

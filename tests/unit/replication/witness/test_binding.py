@@ -25,7 +25,7 @@ async def _end_poll(seconds: float) -> None:
 class Site(FakeArray):
     """One array. Each poll increments its counter."""
 
-    def __init__(self, world: "World", identities: tuple[str, str]) -> None:
+    def __init__(self, world: World, identities: tuple[str, str]) -> None:
         super().__init__()
         self._world = world
         self._identities = identities

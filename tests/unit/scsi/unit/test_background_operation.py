@@ -95,7 +95,7 @@ class Pair(FakePair):
         self.role = role
         self.is_change_pending = is_change_pending
 
-    def status(self) -> "Pair":
+    def status(self) -> Pair:
         return self
 
 
