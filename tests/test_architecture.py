@@ -24,7 +24,7 @@ def _without_garbage_collection() -> Iterator[None]:
     gc.enable()
 
 
-_GENERATED = frozenset({".venv.lock", ".venv-distribution.lock", "PKG-INFO", "dist"})
+_GENERATED = frozenset({".venv.lock", ".venv-3.15.lock", "PKG-INFO", "dist"})
 """The top-level entries that the scripts create in a checkout, or that a source archive adds."""
 
 

@@ -19,7 +19,7 @@ jobs:
     timeout-minutes: 90
     # The stages need Debian's packages, and root for mounts, namespaces and loop devices.
     container:
-      image: python:3.15-bookworm
+      image: python:3.14-bookworm
       options: --init --privileged --volume /dev:/dev
     env:
       # The runner's user owns the checkout, so git would refuse to read it as root.

@@ -1,24 +1,28 @@
-# Creates a virtual environment with pip from a Python that may have neither pip nor ensurepip, as Debian's python3.
-# It needs no root, and installs no system package. scripts/install and environment.sh source this file (POSIX sh).
-# Python always runs with -I, because root must not import modules from the current directory.
+# Finds or fetches a Python, and creates a virtual environment with pip, although Debian's python3 lacks pip and
+# ensurepip. It needs no root, and installs no system package. scripts/install and environment.sh source this file
+# (POSIX sh), and set PAIRVOL_ROOT. Python always runs with -I, because root must not import from the current directory.
+
+PAIRVOL_PYTHONS="3.14 3.15" # the supported versions; the first is the default
 
 pairvol_say() { printf 'pairvol: %s\n' "$*" >&2; }
 
-# Prints the path of PYTHON, or else of Python 3.15, or else of the first interpreter that is new enough. Of those, the
-# distribution's comes first, because its profile-guided build is a quarter faster than what version managers compile.
+# pairvol_try_python MINIMUM CANDIDATE...: prints the path of the first interpreter that has at least that version.
 # Each candidate is run, because a pyenv shim can exist and still fail.
-pairvol_base_python() (
-    set -- python3.15 /usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11
-    [ -z "${PYTHON:-}" ] || set -- "$PYTHON"
+pairvol_try_python() (
+    check="import sys; assert sys.version_info >= (${1%.*}, ${1#*.}); print(sys.executable)"
+    shift
     for candidate; do
-        if "$candidate" -I -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; then
-            command -v "$candidate"
-            return 0
-        fi
+        "$candidate" -I -c "$check" 2>/dev/null && return 0
     done
-    pairvol_say "no Python 3.11 or later found (tried $*); install one, or set PYTHON=/path/to/it"
     return 1
 )
+
+# pairvol_check_python PYTHON: prints the path of the interpreter that the user has chosen, if it is new enough.
+pairvol_check_python() {
+    pairvol_try_python "${PAIRVOL_PYTHONS%% *}" "$1" && return 0
+    pairvol_say "$1 is not Python ${PAIRVOL_PYTHONS%% *} or later; set PYTHON to the path of one, or leave it unset"
+    return 1
+}
 
 # pairvol_download_pip DIRECTORY: puts Debian's wheel of pip there. apt uses the machine's mirror and proxy, and checks
 # the package against the signed index. The package lists are private, because the system's may be missing or stale.
@@ -49,16 +53,38 @@ END
     printf '%s\n' "$scratch"/pip-*.whl
 )
 
-# pairvol_create_venv DIRECTORY: creates the environment, and deletes what the directory has.
-# If there is no Python or no pip, an existing environment stays as it is.
+# pairvol_fetch_python VERSION DIRECTORY: installs conda-forge's build in that new directory, or changes nothing.
+pairvol_fetch_python() (
+    advice="install Python $1, for example with uv python install $1, and set PYTHON=/path/to/it"
+    if ! old=$(pairvol_try_python 3.10 /usr/bin/python3 python3); then
+        pairvol_say "this machine lacks Python $1, and fetching it needs 3.10 or later; $advice"
+        return 1
+    fi
+    pairvol_say "fetching Python $1 from conda-forge into $2 (about 200 MB); PYTHON=/path/to/it selects your own"
+    scratch=$(mktemp -d "$2.XXXX") || return 1 # not in /tmp, which may be mounted with noexec
+    downloads=$(mktemp -d) || return 1 # apt's own user must reach this one
+    trap 'rm -rf "$scratch" "$downloads"' EXIT
+    trap 'exit 130' INT TERM HUP
+    if ! wheel=$(pairvol_find_pip "$old" "$downloads") ||
+        ! PIP_ROOT_USER_ACTION=ignore "$old" -I "$wheel/pip" install --quiet --disable-pip-version-check --no-input \
+            --no-cache-dir --no-compile --only-binary :all: --target "$scratch/tools" 'py-rattler>=0.30,<0.31' ||
+        ! cp "$PAIRVOL_ROOT/scripts/lib/fetch_python.py" "$scratch/tools/__main__.py" ||
+        ! "$old" -I "$scratch/tools" "$1" "$2" "$scratch"; then
+        pairvol_say "cannot fetch Python $1, which needs access to PyPI and conda-forge (see above); $advice"
+        return 1
+    fi
+) </dev/null >&2
+
+# pairvol_create_venv PYTHON DIRECTORY [OPTION OF VENV...]: creates the environment, or changes nothing without a pip.
 pairvol_create_venv() (
-    python=$(pairvol_base_python) || return 1
+    python=$1
+    shift
     pairvol_say "creating $1 with $python ($("$python" --version))"
     scratch=$(mktemp -d) || return 1
     trap 'rm -rf "$scratch"' EXIT
     trap 'exit 130' INT TERM HUP
     wheel=$(pairvol_find_pip "$python" "$scratch") || return 1
-    "$python" -I -m venv --without-pip --clear "$1" || return 1
+    "$python" -I -m venv --without-pip "$@" || return 1
     PIP_CONFIG_FILE=/dev/null "$1/bin/python" -I "$wheel/pip" --isolated install --quiet --disable-pip-version-check \
         --no-cache-dir --no-index --no-compile "$wheel"
 ) </dev/null >&2

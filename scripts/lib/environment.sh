@@ -5,7 +5,7 @@
 #   "$PAIRVOL_PYTHON" -m target --help  # the environment's interpreter; its bin/ is also first on PATH
 #
 # Sets PAIRVOL_ROOT, PAIRVOL_CACHE and, after pairvol_venv, PAIRVOL_PYTHON. Reads:
-#   PYTHON          the interpreter (3.11 or later) that creates the environment; by default 3.15, if it is installed
+#   PYTHON          the interpreter that creates the environment, or its version; a missing version is fetched
 #   PAIRVOL_VENV    the location of the environment, instead of <checkout>/.venv
 # It writes only to the environment and to PAIRVOL_CACHE. Messages go to stderr.
 
@@ -20,6 +20,28 @@ PAIRVOL_CONSTRAINTS="$PAIRVOL_ROOT/scripts/lib/constraints.txt"
 
 # shellcheck source=scripts/lib/bootstrap.sh
 . "$PAIRVOL_ROOT/scripts/lib/bootstrap.sh"
+
+# Prints the path of the interpreter for new environments. If the machine has none, fetches one into PAIRVOL_CACHE.
+pairvol_base_python() {
+    local versions="${PYTHON:-$PAIRVOL_PYTHONS}" version candidates
+    [[ $versions = 3.1[4-9]* ]] || { pairvol_check_python "$PYTHON"; return; }
+    for version in $versions; do # a pyenv shim in PATH fails for any version but that of .python-version
+        candidates=({,/usr/bin/,/usr/local/bin/,"$PAIRVOL_CACHE/python$version/bin/"}"python$version")
+        pairvol_try_python "${PAIRVOL_PYTHONS%% *}" "${candidates[@]}" && return 0
+    done
+    version="${versions%% *}"
+    mkdir -p "$PAIRVOL_CACHE" && (
+        exec 8<"$PAIRVOL_CACHE"
+        if command -v flock >/dev/null; then flock 8; fi # stages start at the same time
+        [ -d "$PAIRVOL_CACHE/python$version" ] || pairvol_fetch_python "$version" "$PAIRVOL_CACHE/python$version"
+    ) && pairvol_check_python "$PAIRVOL_CACHE/python$version/bin/python$version"
+}
+
+# pairvol_new_venv DIRECTORY: creates an environment, and deletes what the directory has.
+pairvol_new_venv() {
+    local python
+    python="$(pairvol_base_python)" && pairvol_create_venv "$python" "$1" --clear
+}
 
 # Each installed extra has a stamp file with this fingerprint, so that later runs do not call pip.
 pairvol_fingerprint() {
@@ -42,7 +64,7 @@ pairvol_provide_tool() {
     local environment="$PAIRVOL_CACHE/$1"
     if cmp -s "$PAIRVOL_CONSTRAINTS" "$environment/constraints.txt" && [ -x "$environment/bin/python" ]; then return 0; fi
     pairvol_say "installing $1 into $environment"
-    pairvol_create_venv "$environment" && pairvol_install_locked "$environment" "$1" &&
+    pairvol_new_venv "$environment" && pairvol_install_locked "$environment" "$1" &&
         cp "$PAIRVOL_CONSTRAINTS" "$environment/constraints.txt"
 }
 
@@ -56,18 +78,14 @@ pairvol_provide_conda_tool() {
     micromamba create -q -y -p "$prefix" -c conda-forge "$1=$2"
 }
 
-# Makes pairvol_venv provide a second environment, with the distribution's Python. The bindings of Ceph and libnbd exist
-# only for that, and scripts/install uses it.
-pairvol_use_distribution_python() {
-    export PYTHON=/usr/bin/python3
-    PAIRVOL_VENV="${PAIRVOL_VENV%-distribution}-distribution"
-}
+# pairvol_provide_bindings NAME...: builds the bindings nbd or ceph for the environment of pairvol_venv, if it lacks them.
+pairvol_provide_bindings() { "$PAIRVOL_PYTHON" -I "$PAIRVOL_ROOT/scripts/bindings" "$@"; }
 
 # Succeeds if the environment works and, if PYTHON is set, was created by that interpreter's installation.
 pairvol_venv_is_usable() {
-    local describe='import sys; assert sys.version_info >= (3, 11); print(sys.base_prefix, sys.version)' found
+    local describe='import sys; assert sys.version_info >= (3, 14); print(sys.base_prefix, sys.version)' found
     found="$("$PAIRVOL_PYTHON" -c "$describe" 2>/dev/null)" && [ -x "$PAIRVOL_VENV/bin/pip" ] || return 1
-    [ -z "${PYTHON:-}" ] || [ "$found" = "$("$PYTHON" -c "$describe" 2>/dev/null)" ]
+    [ -z "${PYTHON:-}" ] || [ "$found" = "$("$(pairvol_base_python 2>/dev/null)" -c "$describe" 2>/dev/null)" ]
 }
 
 pairvol_replace_venv() {
@@ -75,7 +93,7 @@ pairvol_replace_venv() {
         pairvol_say "$PAIRVOL_VENV exists and is not a virtual environment; remove it, or set PAIRVOL_VENV"
         return 1
     fi
-    pairvol_create_venv "$PAIRVOL_VENV"
+    pairvol_new_venv "$PAIRVOL_VENV"
 }
 
 # pairvol_venv EXTRAS: provides an environment with the project (editable) and these extras, or fails.

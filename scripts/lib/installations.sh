@@ -5,6 +5,15 @@ python_of() {
     [ ! -d "$1/bin" ] || find "$1/bin/" -name 'python*' -lname '/*' -printf %l -quit
 }
 
+# list_bindings ENVIRONMENT: prints the bindings that its volumes may need, even if its Python no longer runs.
+list_bindings() (
+    case $(realpath -mq -- "$(python_of "$1")") in
+        /usr/bin/*) set -- "$1"/lib/*/site-packages /usr/lib/python3/dist-packages /usr/lib64/python3*/site-packages ;;
+        *) set -- "$1"/lib/*/site-packages ;;
+    esac
+    find "$@" -maxdepth 1 \( -name nbd.py -printf 'nbd\n' -o -name 'rbd.*.so' -printf 'ceph\n' \) 2>/dev/null | sort -u
+)
+
 # list_route PATH: prints each file and directory that decides where an absolute path leads.
 list_route() (
     while [ "$1" != / ]; do

@@ -17,9 +17,8 @@ rsync rsync the guide to moving a site
 mosquitto mosquitto MQTT events with a real broker
 etcd etcd-server etcd as the witness
 strace strace failing flushes at the witness
-/usr/lib/python3/dist-packages/rbd.*.so python3-rbd Ceph volumes
-/usr/lib/python3/dist-packages/rados.*.so python3-rados Ceph volumes
-/usr/lib/python3/dist-packages/nbd.py python3-libnbd NBD volumes
+/usr/lib/python3/dist-packages/rbd.*.so python3-rbd Ceph's commands and libraries
+/usr/lib/python3/dist-packages/rados.*.so python3-rados Ceph's commands and libraries
 tshark tshark packet traces
 systemd-analyze systemd the service units
 debootstrap debootstrap the service units, and scripts/verify debian
@@ -45,7 +44,7 @@ unshare util-linux Linux guests
 gcc gcc cython-iscsi and the benchmarks' load generator
 /usr/include/string.h libc6-dev cython-iscsi and the benchmarks' load generator
 /usr/include/iscsi/iscsi.h libiscsi-dev cython-iscsi and the benchmarks' load generator
-/usr/include/libnbd.h libnbd-dev the benchmarks' load generator
+/usr/include/libnbd.h libnbd-dev NBD volumes and the benchmarks' load generator
 $headers/Python.h python3-dev cython-iscsi, an independent initiator
 TABLE
 }

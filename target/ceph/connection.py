@@ -22,7 +22,6 @@ REQUIRED_SETTINGS = {
     "rados_osd_op_timeout": "0",  # a write that has timed out could still be applied later
     "client_mount_timeout": str(MONITOR_TIMEOUT_SECONDS),  # instead of 300 s
 }
-_PACKAGES = "python3-rbd and python3-rados"
 _PREFERRED_SETTINGS = {
     "err_to_stderr": "false",
     "ms_async_op_threads": "1",  # one interpreter cannot keep more threads busy; they only add wake-ups
@@ -59,8 +58,8 @@ class CephConnection:
 
     def __init__(self, name: ImageName) -> None:
         self.name = name
-        self._rados = import_system_module("rados", str(name), _PACKAGES)
-        self._rbd = import_system_module("rbd", str(name), _PACKAGES)
+        self._rados = import_system_module("rados", str(name), "ceph")
+        self._rbd = import_system_module("rbd", str(name), "ceph")
         self._exit_stack = ExitStack()
         self._user = f"client.{name.user or 'admin'}"
         pool = name.spec.partition("/")[0]

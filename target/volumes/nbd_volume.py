@@ -191,7 +191,7 @@ class NbdVolume(NetworkVolume):
 
         NBD has no disk ID, so the volume ID hashes ``serial`` and ``uri``. Raises UserError.
         """
-        connection = NbdConnection(import_system_module("nbd", uri, "python3-libnbd"), uri)
+        connection = NbdConnection(import_system_module("nbd", uri, "nbd"), uri)
         try:
             await connection.connect()
             _check_export(connection, block_length, block_length)
@@ -424,7 +424,7 @@ async def check_served_export(uri: str) -> None:
 
     A server that accepts only one client cannot be examined, and passes.
     """
-    connection = NbdConnection(import_system_module("nbd", uri, "python3-libnbd"), uri)
+    connection = NbdConnection(import_system_module("nbd", uri, "nbd"), uri)
     with closing(connection), suppress(ServerLost):
         await connection.connect(_PROBE_TIMEOUT_SECONDS)
         if problem := _find_flush_problem(connection):

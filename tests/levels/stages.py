@@ -11,8 +11,10 @@ _QUICK_TESTS = "scripts/test -q --suite quick --ignore tests/test_architecture.p
 _SYSTEM_TESTS = "scripts/test --system -q --durations 20"
 _GUEST_TESTS = "scripts/test --system -v --no-header -o console_output_style=times"
 _CLUSTER_TESTS = f"{_GUEST_TESTS} --exitfirst --suite failover"
-_AS_ON_A_SERVER = "--distribution-python"
-_FETCH_GUEST = '"${PAIRVOL_VENV:-.venv}/bin/pairvol" guest fetch'
+_BIN = '"${PAIRVOL_VENV:-.venv}/bin"'
+_FETCH_GUEST = f"{_BIN}/pairvol guest fetch"
+_ON_NEWEST = 'export PYTHON=3.15 PAIRVOL_VENV="${PAIRVOL_VENV:-$PWD/.venv}-3.15";'
+_LAZY_COMMANDS = "tests/documentation/test_documented_commands.py -k tutorial.md"  # so no fork server
 _SIMULATE = "scripts/verify simulate --seed 0"  # fixed seeds, so that the result is repeatable
 
 TEST = (
@@ -31,26 +33,22 @@ CI = (
     # Each set of packages that a test or a page gives to linux_host. A download would exceed the tests' time limits.
     Stage("guest", f"{_FETCH_GUEST} --cluster && {_FETCH_GUEST} --package fence-agents-mpath", after=("install",)),
     _CLUSTER,
-    Stage(
-        "bindings",
-        f"{_SYSTEM_TESTS} {_AS_ON_A_SERVER} --suite bindings --fork-server"
-        f" && scripts/test {_AS_ON_A_SERVER} -q tests/unit/runtime",
-        after=("pages",),
-    ),
+    # The other stages use the Python of .python-version.
+    Stage("newest", f"{_ON_NEWEST} {_QUICK_TESTS} && {_SYSTEM_TESTS} {_LAZY_COMMANDS}", after=("pages",)),
     Stage(
         "system",
         f"{_SYSTEM_TESTS} --suite system --fork-server --numprocesses 4 --dist loadgroup",
-        after=("readme", "bindings", "cluster"),
+        after=("readme", "newest", "cluster"),
     ),
 )
 
 RELEASE = (
     *(stage for stage in CI if stage is not _CLUSTER),
-    replace(_CLUSTER, command=f"{_CLUSTER_TESTS} {_AS_ON_A_SERVER} --suite faults"),
-    Stage("hosts", f"{_GUEST_TESTS} {_AS_ON_A_SERVER} --suite hosts", after=("pages", "guest")),
+    replace(_CLUSTER, command=f"{_CLUSTER_TESTS} --suite faults"),
+    Stage("hosts", f"{_BIN}/python scripts/bindings ceph && {_GUEST_TESTS} --suite hosts", after=("pages", "guest")),
     Stage("upgrade", f"{_SYSTEM_TESTS} --suite upgrade --fork-server", after=("readme",)),
     # The stage "system" needs both cores, so the others run before or after it.
-    Stage("package", "scripts/release --trial && scripts/verify lowest", after=("system",)),
+    Stage("package", "scripts/release --trial", after=("system",)),
     Stage(
         "campaigns",
         f"{_SYSTEM_TESTS} --suite campaigns --fork-server --numprocesses 2 --dist worksteal",

@@ -16,7 +16,6 @@ class Suite(StrEnum):
     # .ci/run
     SYSTEM = auto()
     FAILOVER = auto()
-    BINDINGS = auto()
 
     # scripts/check-release
     FAULTS = auto()
@@ -47,10 +46,6 @@ PREFIXES = {
         f"{_FIXTURE}::test_no_fault_so_far",
         f"{_FIXTURE}::test_planned_stop",
         f"{_FIXTURE}::test_service_does_not_wait",
-    ),
-    Suite.BINDINGS: (
-        "tests/integration/volumes/test_nbd_volume.py",
-        "tests/integration/management/test_missing_addresses.py::test_copy_on_another_machine_opens_no_export",
     ),
     Suite.FAULTS: (
         f"{_FIXTURE}::test_service_leaves_an_isolated_site",

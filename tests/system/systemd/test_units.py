@@ -503,7 +503,7 @@ async def test_upgrade_keeps_the_service_running_and_removal_keeps_the_data(mach
     add_volume(machine, "/srv/kept.img")
     await assert_data(port, write=True)
     machine.run(f"sed -i 's/^Description=.*/& 2/' {SOURCE}/target/cli/units/pairvol.service", user=USER)
-    machine.run("ln -sf /opt/removed/python3 /usr/local/lib/pairvol.d/current/bin/python3")  # an earlier PYTHON=
+    machine.run("ln -sf /opt/removed/python3 /usr/local/lib/pairvol.d/current/bin/python3.14")  # an earlier PYTHON=
     assert "systemctl restart pairvol" in machine.run(f"sudo {SOURCE}/scripts/install", user=USER, is_online=True)
     await assert_data(port)
     machine.run(f"systemctl restart {ARRAY}; {init_command(port).partition(' --link-port')[0]}")

@@ -34,7 +34,7 @@ def run_failing(script: str, python: Path, environment: Path) -> list[str]:
 @pytest.mark.parametrize("script", ["demo", "test"])
 def test_missing_python_gets_one_line_with_the_fix(script: str, tmp_path: Path) -> None:
     (line,) = run_failing(script, tmp_path / "none", tmp_path / "venv")
-    assert line.endswith(f"(tried {tmp_path}/none); install one, or set PYTHON=/path/to/it")
+    assert line.startswith(f"pairvol: {tmp_path}/none is not Python 3.14 or later; set PYTHON to")
 
 
 def test_failed_download_of_pip_names_its_cause_and_keeps_the_environment(bare_python: Path, tmp_path: Path) -> None:
@@ -43,6 +43,16 @@ def test_failed_download_of_pip_names_its_cause_and_keeps_the_environment(bare_p
     lines = run_failing("demo", bare_python, tmp_path / "venv")
     assert lines[-1].startswith("pairvol: cannot download pip (E: Failed to fetch InRelease); check the network")
     assert {"python", "pairvol"} <= set(os.listdir(tmp_path / "venv/bin"))
+
+
+def test_failed_fetch_of_python_changes_nothing_and_says_how_to_get_one(tmp_path, monkeypatch):
+    for name, value in {"XDG_CACHE_HOME": tmp_path, "PIP_NO_INDEX": 1, "PIP_FIND_LINKS": tmp_path}.items():
+        monkeypatch.setenv(name, str(value))
+    (tmp_path / "apt-get").symlink_to("/bin/false")
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    lines = run_failing("demo", Path("3.19"), tmp_path / "venv")
+    assert lines[-1].endswith("for example with uv python install 3.19, and set PYTHON=/path/to/it")
+    assert not (tmp_path / "venv").exists() and not list(tmp_path.glob("pairvol/*"))
 
 
 def test_directory_that_is_no_environment_is_not_cleared(bare_python: Path) -> None:

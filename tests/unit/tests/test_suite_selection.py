@@ -117,12 +117,12 @@ def list_suites(*commands: str) -> list[str]:
 def test_each_suite_runs_once_in_the_release_check_or_is_a_campaign() -> None:
     in_release = list_suites(*(stage.command for stage in stages.RELEASE))
     (campaigns,) = re.findall(r"^ +(.*)\) run_suite", (ROOT / "scripts/verify").read_text(), re.MULTILINE)
-    assert sorted([*in_release, *campaigns.split(" | ")]) == sorted(Suite)
+    assert sorted([*in_release, *campaigns.split(" | ")]) == sorted([*Suite, Suite.QUICK])  # once with each Python
 
 
 def test_ci_runs_the_quick_tests_the_system_tests_and_a_failover() -> None:
     suites = set(list_suites(*(stage.command for stage in stages.CI)))
-    assert suites == {Suite.QUICK, Suite.SYSTEM, Suite.BINDINGS, Suite.FAILOVER}
+    assert suites == {Suite.QUICK, Suite.SYSTEM, Suite.FAILOVER}
 
 
 @pytest.mark.slow

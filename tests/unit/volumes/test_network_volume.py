@@ -53,9 +53,9 @@ def test_network_volume_gets_no_file_in_the_state_directory() -> None:
     assert (volume.file, volume.remote_url) == (None, "rbd:rbd/disk")
 
 
-def test_a_missing_binding_names_its_package() -> None:
-    with pytest.raises(UserError, match="disk: No module named 'no_binding'; install python3-binding"):
-        import_system_module("no_binding", "disk", "python3-binding")
+def test_a_missing_binding_names_its_installation() -> None:
+    with pytest.raises(UserError, match=r"disk: No module named 'no_binding'; .* scripts/install --with nbd"):
+        import_system_module("no_binding", "disk", "nbd")
 
 
 class Gate(NetworkVolume):
