@@ -6,7 +6,7 @@ its pair has no replica, so the peer continues as if this array were down. The a
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import NoReturn
+from typing import NoReturn, override
 
 from storage_model.errors import UserError
 from storage_model.pair.record import MIRRORED_STATES, PairRecord, Restart
@@ -256,19 +256,24 @@ class AbsentVolume(Volume):
     size_bytes: int
     block_length: int
 
+    @override
     async def read(self, offset_bytes: int, length_bytes: int) -> NoReturn:
         raise NotReady("the volume is offline")
 
+    @override
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         await self.read(offset_bytes, len(data))
 
     unmap = read
 
+    @override
     async def block_status(self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS) -> NoReturn:
         await self.read(offset_bytes, length_bytes)
 
+    @override
     async def flush(self) -> None:
         await self.read(0, 0)
 
+    @override
     async def close(self) -> None:
         pass

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, override
 
 from storage_model.errors import UserError
 from storage_model.shell import format_command
@@ -77,6 +77,7 @@ class ExportedVolume(Volume):
             raise MediumFailure("the export is read-only")
         return self._overlay
 
+    @override
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         self._check_exported()
         if self._overlay is None:
@@ -86,6 +87,7 @@ class ExportedVolume(Volume):
         self._check_readable()
         return data
 
+    @override
     async def block_status(
         self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
     ) -> Sequence[Extent]:
@@ -100,20 +102,25 @@ class ExportedVolume(Volume):
         # An overlay's file can have smaller blocks than the volume.
         return [Extent(offset_bytes, length or self.block_length, first.is_mapped or not length)]
 
+    @override
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         await self._require_overlay().write(offset_bytes, data, fua=fua)
 
+    @override
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         await self._require_overlay().unmap(offset_bytes, length_bytes)
 
+    @override
     async def flush(self) -> None:
         self._check_exported()
         if self._overlay is not None:
             await self._overlay.flush()
 
+    @override
     def unacknowledged(self, extents: Sequence[tuple[int, int]]) -> AbstractContextManager[None]:
         return nullcontext() if self._overlay is None else self._overlay.unacknowledged(extents)
 
+    @override
     async def close(self) -> None:
         self.end()
 

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from itertools import groupby
 from math import inf
-from typing import Any
+from typing import Any, override
 
 from storage_model.errors import UserError
 from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent, InTransition, SpaceExhausted, VolumeError
@@ -39,11 +39,13 @@ class RbdVolume(NetworkVolume):
         self._discarded_bytes = 0
         self._lock_count = 0  # the number of lock acquisitions
 
+    @override
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         submit = partial(self._submit, "aio_read", offset_bytes, length_bytes)
         data: bytes = await self._timed_request(self.io_counters.reads, submit)
         return data
 
+    @override
     def submit_reads(self, extents: Sequence[tuple[int, int]], done: DoneCallback) -> bool:
         """Start a single read. Batches are refused, because each request to Ceph has its own latency."""
         return len(extents) == 1 and self._try_request(
@@ -52,6 +54,7 @@ class RbdVolume(NetworkVolume):
             lambda result: done(result if isinstance(result, Exception) else [result]),
         )
 
+    @override
     def submit_writes(self, writes: Sequence[tuple[int, Buffer]], done: DoneCallback, *, fua: bool = False) -> bool:
         """Start a single write, which is always durable."""
         (offset_bytes, data), *others = writes
@@ -60,6 +63,7 @@ class RbdVolume(NetworkVolume):
         submit = partial(self._submit, "aio_write", bytes(data), offset_bytes)
         return self._try_request(self.io_counters.writes, submit, done)
 
+    @override
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         submit = partial(self._submit, "aio_write", bytes(data), offset_bytes)
         while True:
@@ -70,12 +74,15 @@ class RbdVolume(NetworkVolume):
                 if self.reclaim_space is None or not await self.reclaim_space():
                     raise
 
+    @override
     async def flush(self) -> None:
         """Do nothing, because acknowledged writes are already durable."""
 
+    @override
     def skip_flush(self) -> bool:
         return True
 
+    @override
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         """Write zeroes, which deallocates if possible.
 
@@ -83,12 +90,14 @@ class RbdVolume(NetworkVolume):
         """
         await self._request(partial(self._submit, "aio_write_zeroes", offset_bytes, length_bytes))
 
+    @override
     async def block_status(
         self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
     ) -> Sequence[Extent]:
         mapped, end = await self._request_in_thread(lambda: self.image.read_mapped_ranges(offset_bytes, length_bytes))
         return build_extents(offset_bytes, end, mapped, self.block_length)
 
+    @override
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         """Write atomically, even if the range spans several RADOS objects.
 
@@ -142,6 +151,7 @@ class RbdVolume(NetworkVolume):
         """
         await self._request_in_thread(lambda: begin(self.image), inf)
 
+    @override
     async def grow(self, size_bytes: int) -> None:
         """Grow the volume, and first the image if that is smaller. Raises UserError."""
         if size_bytes > self.backing_bytes:
@@ -168,6 +178,7 @@ class RbdVolume(NetworkVolume):
             self._discarded_bytes += length_bytes
         return self._discarded_bytes >= self.size_bytes
 
+    @override
     async def close(self) -> None:
         await self._close()
 

@@ -10,7 +10,7 @@ fast path.
 from asyncio import create_task, gather, shield
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Protocol
+from typing import Protocol, override
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
@@ -70,9 +70,11 @@ class BackedVolume(CopyOnWrite):
     # Copy-on-write
 
     @property
+    @override
     def _map(self) -> Volume:
         return self.map_file
 
+    @override
     async def _read_base(self, offset_bytes: int, length_bytes: int) -> Buffer:
         regions = self._find_regions(offset_bytes, length_bytes)
         pieces = []
@@ -91,6 +93,7 @@ class BackedVolume(CopyOnWrite):
         except UserError as error:
             raise MediumFailure(error.problem) from None
 
+    @override
     async def _get_base_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
         regions = self._find_regions(offset_bytes, length_bytes)[:MAX_SCAN_REGIONS]
         first, stop = next(iter(await self._scan(regions)), (regions.stop, regions.stop))
@@ -98,22 +101,27 @@ class BackedVolume(CopyOnWrite):
         end = min((stop if is_mapped else first) * REGION_BYTES, offset_bytes + length_bytes)
         return [Extent(offset_bytes, end - offset_bytes, is_mapped)]
 
+    @override
     async def _admit(self, copied_bytes: int) -> None:
         if self._space_limit is not None:
             await self._space_limit.check_space(copied_bytes, is_low_priority=True)
 
+    @override
     async def load(self) -> None:
         await super().load()
         await self.map_file.flush()  # a killed process may have left a mark in the page cache
 
     # The interface of a volume
 
+    @override
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         await self._add(offset_bytes, len(data), partial(self.backing.write, offset_bytes, data, fua=fua))
 
+    @override
     async def write_zeros(self, offset_bytes: int, length_bytes: int) -> None:
         await self._add(offset_bytes, length_bytes, partial(self.backing.write_zeros, offset_bytes, length_bytes))
 
+    @override
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         write = partial(self.backing.write_atomic, offset_bytes, data)
         await self._add(offset_bytes, len(data), write)
@@ -123,41 +131,52 @@ class BackedVolume(CopyOnWrite):
             await self._admit(length_bytes)
         await self._change(offset_bytes, length_bytes, write)
 
+    @override
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         await self._change(offset_bytes, length_bytes, partial(self.backing.unmap, offset_bytes, length_bytes))
 
     def _has_all(self, writes: Writes) -> bool:
         return all(self.has(offset, len(data)) for offset, data in writes)
 
+    @override
     def read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
         return self.backing.read_now(offset_bytes, length_bytes) if self.has(offset_bytes, length_bytes) else None
 
+    @override
     def file_range_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
         return self.backing.file_range_now(offset_bytes, length_bytes) if self.has(offset_bytes, length_bytes) else None
 
+    @override
     def write_now(self, writes: Writes) -> bool:
         return self._has_all(writes) and self.backing.write_now(writes)
 
+    @override
     def commit_now(self, writes: Writes) -> bool:
         return self._has_all(writes) and self.backing.commit_now(writes)
 
+    @override
     def skip_flush(self) -> bool:
         return self.backing.skip_flush()
 
+    @override
     def readv_now(self, offset_bytes: int, buffers: list[memoryview]) -> bool:
         return self.has(offset_bytes, sum(map(len, buffers))) and self.backing.readv_now(offset_bytes, buffers)
 
+    @override
     def submit_reads(
         self, extents: Sequence[tuple[int, int]], done: Callable[[Sequence[Buffer] | Exception], None]
     ) -> bool:
         return all(self.has(*each) for each in extents) and self.backing.submit_reads(extents, done)
 
+    @override
     def submit_writes(self, writes: Writes, done: Callable[[Exception | None], None], *, fua: bool = False) -> bool:
         return self._has_all(writes) and self.backing.submit_writes(writes, done, fua=fua)
 
+    @override
     def submit_flush(self, done: Callable[[Exception | None], None]) -> bool:
         return self.backing.submit_flush(done)
 
+    @override
     async def read_allocated(
         self, extents: Sequence[tuple[int, int]], *, is_uncached: bool
     ) -> Sequence[tuple[int, Buffer]] | None:
@@ -170,6 +189,7 @@ class BackedVolume(CopyOnWrite):
         missing = [(offset, await self._read_base(offset, length)) for has_run, offset, length in runs if not has_run]
         return sorted([*stored, *missing], key=lambda each: each[0])
 
+    @override
     async def close(self) -> None:
         await self.close_map()
         await self.backing.close()

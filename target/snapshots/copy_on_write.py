@@ -10,6 +10,7 @@ from abc import abstractmethod
 from asyncio import Event, Lock
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager
+from typing import override
 
 from storage_model.pair.dirty_bitmap import PAGE_REGIONS, REGION_BYTES, DirtyBitmap
 from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent
@@ -132,6 +133,7 @@ class CopyOnWrite(VolumeFilter):
         if offset_bytes < end:
             yield True, offset_bytes, end - offset_bytes
 
+    @override
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         parts = []
         for is_present, offset, length in self._list_runs(offset_bytes, length_bytes):
@@ -141,6 +143,7 @@ class CopyOnWrite(VolumeFilter):
                 parts.append(await self._read_base(offset, length))
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
+    @override
     async def block_status(
         self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
     ) -> Sequence[Extent]:
@@ -150,6 +153,7 @@ class CopyOnWrite(VolumeFilter):
         extents = await self._store.block_status(self._data_at + offset_bytes, length, limit)
         return [Extent(each.offset_bytes - self._data_at, each.length_bytes, each.is_mapped) for each in extents]
 
+    @override
     def unacknowledged(self, extents: Sequence[tuple[int, int]]) -> AbstractContextManager[None]:
         return self.backing.unacknowledged([(self._data_at + offset, length) for offset, length in extents])
 

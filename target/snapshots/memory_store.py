@@ -1,12 +1,14 @@
 """Side files in memory, for the snapshots of a volume in memory. [C]"""
 
 from collections.abc import Collection
+from typing import override
 
 from target.volume import Volume
 from target.volumes.memory_volume import MemoryVolume
 
 
 class _MemoryFile(MemoryVolume):
+    @override
     async def close(self) -> None:
         """Keep the data. A read in flight must not see zeros."""
 

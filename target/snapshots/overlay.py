@@ -10,6 +10,7 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import override
 
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.dirty_bitmap import REGION_BYTES
@@ -39,48 +40,59 @@ class Overlay(CopyOnWrite):
         self._quota_bytes = record.export.quota_bytes
 
     @property
+    @override
     def size_bytes(self) -> int:
         return self._base_bytes
 
     @property
+    @override
     def _store(self) -> Volume:
         if self._is_closed:
             raise SnapshotLost("the export has ended")
         return self.backing
 
     @property
+    @override
     def _map(self) -> Volume:
         return self._store
 
+    @override
     async def _read_base(self, offset_bytes: int, length_bytes: int) -> Buffer:
         return await self._snapshots.read(self._number, offset_bytes, length_bytes)
 
+    @override
     async def _get_base_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
         return await self._snapshots.block_status(self._number, offset_bytes, length_bytes)
 
+    @override
     async def _admit(self, copied_bytes: int) -> None:
         if self.used_bytes + len(self._copies) * REGION_BYTES > self._quota_bytes:
             raise SpaceExhausted(f"the export has used its quota of {format_bytes(self._quota_bytes)}")
         if copied_bytes:
             await self._check_space(copied_bytes)
 
+    @override
     async def load(self) -> None:
         if self._store.size_bytes != _file_bytes(self._base_bytes):
             raise SideFileDamaged(f"it has {self._store.size_bytes} bytes, not {_file_bytes(self._base_bytes)}")
         await super().load()
 
+    @override
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         await self._check_space(len(data))
         start = self._data_at + offset_bytes
         await self._change(offset_bytes, len(data), lambda: self._store.write(start, data, fua=fua))
 
+    @override
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         start = self._data_at + offset_bytes
         await self._change(offset_bytes, length_bytes, lambda: self._store.unmap(start, length_bytes))
 
+    @override
     async def flush(self) -> None:
         await self._store.flush()
 
+    @override
     async def close(self) -> None:
         if not self._is_closed:
             self._is_closed = True

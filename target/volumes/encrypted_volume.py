@@ -11,6 +11,7 @@ import asyncio
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import override
 
 from storage_model.errors import UserError
 from storage_model.options.secret import SecretSource
@@ -150,30 +151,38 @@ class EncryptedVolume(VolumeFilter):
         self._key = key
         self._cipher = BlockCipher(key.key, backing.block_length)
 
+    @override
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         data = await self.backing.read(offset_bytes, length_bytes)
         return await _run_cipher(self._decrypt, offset_bytes, data)
 
+    @override
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         await self.backing.write(offset_bytes, await _run_cipher(self._encrypt, offset_bytes, data), fua=fua)
 
+    @override
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         await self.backing.write_atomic(offset_bytes, await _run_cipher(self._encrypt, offset_bytes, data))
 
+    @override
     def skip_flush(self) -> bool:
         return self.backing.skip_flush()
 
+    @override
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         await self.backing.unmap(offset_bytes, length_bytes)
 
+    @override
     async def block_status(
         self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
     ) -> Sequence[Extent]:
         return await self.backing.block_status(offset_bytes, length_bytes, limit)
 
+    @override
     async def skip_holes(self, pieces: Pieces) -> Pieces:
         return await self.backing.skip_holes(pieces)
 
+    @override
     async def replace_key(self) -> None:
         assert self.can_replace_key
         try:

@@ -1,6 +1,7 @@
 """A sparse in-memory volume, which allocates memory only for written chunks. [C]"""
 
 from collections.abc import Iterator, Sequence
+from typing import override
 
 from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent, Writes
 from target.volume import Volume
@@ -39,6 +40,7 @@ class MemoryVolume(Volume):
         self._chunks: dict[int, _Chunk] = {}
 
     @property
+    @override
     def size_bytes(self) -> int:
         return self._size_bytes
 
@@ -51,6 +53,7 @@ class MemoryVolume(Volume):
         assert size_bytes > self._size_bytes and not size_bytes % self.block_length
         self._size_bytes = size_bytes
 
+    @override
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         index, start = divmod(offset_bytes, CHUNK_BYTES)
         end = start + length_bytes
@@ -65,9 +68,11 @@ class MemoryVolume(Volume):
                 result[done : done + count] = memoryview(chunk.data)[start : start + count]
         return result
 
+    @override
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         self._copy_in(offset_bytes, data)
 
+    @override
     def commit_now(self, writes: Writes) -> bool:
         for offset_bytes, data in writes:
             self._copy_in(offset_bytes, data)
@@ -92,16 +97,20 @@ class MemoryVolume(Volume):
             chunk.data[start : start + count] = source[done : done + count]
             chunk.mapped |= _bit_mask(start // self.block_length, count // self.block_length)
 
+    @override
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         """Write the data. Every write is atomic here, because it never suspends and no data survives a crash."""
         await self.write(offset_bytes, data)
 
+    @override
     async def flush(self) -> None:
         return
 
+    @override
     def skip_flush(self) -> bool:
         return True
 
+    @override
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         for index in self._find_chunks(offset_bytes, length_bytes):
             chunk = self._chunks[index]
@@ -113,6 +122,7 @@ class MemoryVolume(Volume):
             else:
                 del self._chunks[index]
 
+    @override
     async def block_status(
         self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
     ) -> Sequence[Extent]:
@@ -164,6 +174,7 @@ class MemoryVolume(Volume):
             position = start + count
         return runs
 
+    @override
     async def close(self) -> None:
         self._chunks.clear()
 

@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 from storage_model.errors import UserError
 from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent, InTransition, MediumFailure, VolumeError
@@ -158,9 +158,11 @@ class _UngatedReader(Volume):
         self.block_length = volume.block_length
         self._read = read
 
+    @override
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         return await self._read(offset_bytes, length_bytes)
 
+    @override
     async def write(self, *_: object, **options: object) -> None:
         raise AssertionError("the export must not change before the replay")
 
@@ -208,6 +210,7 @@ class NbdVolume(NetworkVolume):
         return cls(connection, volume_id, block_length, read_only=read_only)
 
     @property
+    @override
     def needs_first_flush(self) -> bool:
         return self._needs_first_flush
 
@@ -221,6 +224,7 @@ class NbdVolume(NetworkVolume):
         self._can_zero = handle.can_zero()
         self._has_block_status = handle.can_meta_context(nbd.CONTEXT_BASE_ALLOCATION)
 
+    @override
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         return await self._read(partial(self._timed_request, self.io_counters.reads), offset_bytes, length_bytes)
 
@@ -230,6 +234,7 @@ class NbdVolume(NetworkVolume):
             await request(partial(self._submit, "aio_pread", (data[at : at + length], offset_bytes + at)))
         return data
 
+    @override
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         data = bytes(data)
         for at, length in self._split_request(len(data)):
@@ -237,6 +242,7 @@ class NbdVolume(NetworkVolume):
         if fua:  # flush instead of NBD's FUA, so that older writes to these blocks are not replayed over this one
             await self.flush()
 
+    @override
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         """Write zeroes, which punches holes if possible. NBD trim is not used because a server may ignore it.
 
@@ -260,6 +266,7 @@ class NbdVolume(NetworkVolume):
                 return bytes(length_bytes).startswith(await self.read(offset_bytes, length_bytes))
         return False
 
+    @override
     async def flush(self) -> None:
         """Flush all completed writes. Flushes are serialized, because only one of two would see a writeback error."""
         wanted = self._flushed_count + len(self._unflushed)
@@ -268,9 +275,11 @@ class NbdVolume(NetworkVolume):
             if self._flushed_count < wanted or self._needs_first_flush:
                 await self._timed_request(self.io_counters.flushes, self._submit_flush, deadline)
 
+    @override
     def skip_flush(self) -> bool:
         return not (self._unflushed or self._needs_first_flush)
 
+    @override
     async def block_status(
         self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
     ) -> Sequence[Extent]:
@@ -301,6 +310,7 @@ class NbdVolume(NetworkVolume):
         unreported = at, max(0, end - at)
         return build_extents(offset_bytes, end, [*mapped, unreported], self.block_length)
 
+    @override
     async def close(self) -> None:
         self.timeout_seconds = REQUEST_TIMEOUT_SECONDS
         self._needs_first_flush = False  # the next open sends it, so a server that is down need not delay a stop

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any
+from typing import Any, override
 
 from storage_model.volume import Extent, InTransition, MediumFailure, SpaceExhausted, VolumeError
 from target.runtime.io_counters import OVERDUE_SECONDS, IoCounters, OperationCounters
@@ -94,11 +94,13 @@ class NetworkVolume(Volume):
         self._retry_tasks: set[asyncio.Task[None]] = set()
 
     @property
+    @override
     def is_stalled(self) -> bool:
         """True while new requests would be held instead of sent to the server."""
         return self._gate_error is None and (not self.is_open or bool(self._abandoned) or not self.has_lease())
 
     @property
+    @override
     def has_overdue_request(self) -> bool:
         kinds = self.io_counters.reads, self.io_counters.writes, self.io_counters.flushes
         return any(each.measure_wait() >= OVERDUE_SECONDS for each in kinds)

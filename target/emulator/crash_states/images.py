@@ -5,7 +5,7 @@ import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum, auto
 from pathlib import Path
-from typing import BinaryIO, NamedTuple
+from typing import BinaryIO, NamedTuple, override
 
 from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent
 from target.emulator.crash_states.model import LUN_SPAN, CrashModel, Cut, Piece
@@ -147,22 +147,27 @@ class CutVolume(VolumeFilter):
             if position is not None:
                 await self.backing.write(start - self._base, self._record.read_data(position, end - start))
 
+    @override
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         await self._copy(offset_bytes, length_bytes)
         return await self.backing.read(offset_bytes, length_bytes)
 
+    @override
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         await self._copy(offset_bytes, len(data))
         await self.backing.write(offset_bytes, data, fua=fua)
 
+    @override
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         await self._copy(offset_bytes, len(data))
         await self.backing.write_atomic(offset_bytes, data)
 
+    @override
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         await self._copy(offset_bytes, length_bytes)
         await self.backing.unmap(offset_bytes, length_bytes)
 
+    @override
     async def block_status(
         self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
     ) -> Sequence[Extent]:

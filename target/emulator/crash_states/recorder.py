@@ -16,6 +16,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from itertools import count
 from pathlib import Path
+from typing import override
 
 from storage_model import requests
 from storage_model.errors import UserError
@@ -285,33 +286,40 @@ class _RecordingFilter(VolumeFilter):
         self._recorder = recorder
         self._unit = unit
 
+    @override
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         return await self.backing.read(offset_bytes, length_bytes)
 
+    @override
     async def block_status(
         self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
     ) -> Sequence[Extent]:
         return await self.backing.block_status(offset_bytes, length_bytes, limit)
 
+    @override
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         await self.backing.write(offset_bytes, data, fua=fua)
         span = range(offset_bytes, offset_bytes + len(data))
         self._recorder.add_write(self._unit, span, data, fua=fua, is_atomic=False)
 
+    @override
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         await self.backing.write_atomic(offset_bytes, data)
         span = range(offset_bytes, offset_bytes + len(data))
         self._recorder.add_write(self._unit, span, data, fua=True, is_atomic=True)
 
+    @override
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         await self.backing.unmap(offset_bytes, length_bytes)
         span = range(offset_bytes, offset_bytes + length_bytes)
         self._recorder.add_write(self._unit, span, None, fua=False, is_atomic=False)
 
+    @override
     async def flush(self) -> None:
         await self.backing.flush()
         self._recorder.add_flush(self._unit)
 
+    @override
     async def replace_key(self) -> None:
         await self.backing.replace_key()
         self._recorder.problem = UserError(

@@ -8,7 +8,7 @@ from asyncio import Lock
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent
 from target.emulator.faults.fault import draw
@@ -46,35 +46,42 @@ class WriteCache(VolumeFilter):
         self._used_bytes = 0
         self.lock = Lock()  # keeps the log in the order in which the writes took effect
 
+    @override
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         return await self.backing.read(offset_bytes, length_bytes)
 
+    @override
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         async with self.lock:
             old_data = None if fua else bytes(await self.backing.read(offset_bytes, len(data)))
             await self.backing.write(offset_bytes, data, fua=fua)
             self._record(offset_bytes, len(data), old_data)
 
+    @override
     async def flush(self) -> None:
         async with self.lock:
             await self.backing.flush()
             self._clear()
 
+    @override
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         async with self.lock:
             await self.backing.unmap(offset_bytes, length_bytes)
             self._record(offset_bytes, length_bytes, None)
 
+    @override
     async def block_status(
         self, offset_bytes: int, length_bytes: int, limit: int = MAX_STATUS_EXTENTS
     ) -> Sequence[Extent]:
         return await self.backing.block_status(offset_bytes, length_bytes, limit)
 
+    @override
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         async with self.lock:
             await self.backing.write_atomic(offset_bytes, data)
             self._record(offset_bytes, len(data), None)
 
+    @override
     async def replace_key(self) -> None:
         async with self.lock:
             await self.backing.replace_key()
