@@ -36,14 +36,6 @@ class NegotiationRule(Enum):
     OBSOLETE = auto()  # answered Reject (§13.25)
 
 
-# Cached, because an enum member lookup is slower than the comparison that uses it, and a login has twenty keys.
-_LIST = NegotiationRule.LIST
-_MINIMUM = NegotiationRule.MINIMUM
-_AND = NegotiationRule.AND
-_OR = NegotiationRule.OR
-_OBSOLETE = NegotiationRule.OBSOLETE
-
-
 class Use(Flag):
     """The phases in which a key may appear (§13: IO, LO, FFPO)."""
 
@@ -195,25 +187,25 @@ def negotiate(key: str, offered: str, own: str) -> str:
     the offered list takes precedence (§6.2.1). The key must be in ``KEYS`` and must not be declarative.
     """
     kind = KEYS[key].kind
-    if kind is _OBSOLETE:
+    if kind is NegotiationRule.OBSOLETE:
         return REJECT
 
-    if kind is _LIST:
+    if kind is NegotiationRule.LIST:
         supported = own.split(",")
         return next((value for value in offered.split(",") if value in supported), REJECT)
 
-    if kind is _AND or kind is _OR:
+    if kind is NegotiationRule.AND or kind is NegotiationRule.OR:
         if offered not in (YES, NO):
             return REJECT
         both = (offered, own)
-        if kind is _AND:
+        if kind is NegotiationRule.AND:
             return NO if NO in both else YES
         return YES if YES in both else NO
 
     number = parse_in_range(key, offered)
     if number is None:
         return REJECT
-    choose = min if kind is _MINIMUM else max
+    choose = min if kind is NegotiationRule.MINIMUM else max
     return str(choose(number, int(own)))
 
 

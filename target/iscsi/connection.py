@@ -104,7 +104,6 @@ class Phase(Enum):
 
 
 _SCSI_COMMAND: Final = int(Opcode.SCSI_COMMAND)
-_FULL_FEATURE: Final = Phase.FULL_FEATURE
 
 
 class Connection:
@@ -215,7 +214,7 @@ class Connection:
         if (
             tasks is None
             or tasks.has_backlog
-            or self.phase is not _FULL_FEATURE
+            or self.phase is not Phase.FULL_FEATURE
             or not self._stream.is_at_pdu_boundary
             or not self._window.can_accept_next
         ):
@@ -231,7 +230,7 @@ class Connection:
     @property
     def can_respond(self) -> bool:
         """Whether commands still get responses. They do not after a logout request or the end of the connection."""
-        return self.phase is _FULL_FEATURE
+        return self.phase is Phase.FULL_FEATURE
 
     @property
     def has_backlog(self) -> bool:
@@ -511,8 +510,8 @@ class Connection:
         """Send the command's data and status. One that its own initiator has aborted gets neither (§4.2.3.3)."""
         assert self._tasks is not None
         sent = command.task.find_abort_outcome(outcome) if command.task.is_aborted else outcome
-        if sent is None or self.phase is not _FULL_FEATURE:
-            self._tasks.drop(command, "" if self.phase is _FULL_FEATURE else "the initiator has logged out")
+        if sent is None or self.phase is not Phase.FULL_FEATURE:
+            self._tasks.drop(command, "" if self.phase is Phase.FULL_FEATURE else "the initiator has logged out")
         elif type(sent) is InjectedOutcome:
             with self._outgoing.falsifying(sent.bad_digest):
                 self._tasks.complete(command, sent)
@@ -540,14 +539,14 @@ class Connection:
 
         if self._tasks is None:
             return True
-        if has_status and self.phase is _FULL_FEATURE:
+        if has_status and self.phase is Phase.FULL_FEATURE:
             return self._tasks.abort_queued_with_status(matches)
         self._tasks.abort_queued(matches)
         return True
 
     def complete_aborted_writes(self) -> None:
         """Send TASK ABORTED for the aborted writes whose initiator still owes Data-Out."""
-        if self._tasks is not None and self.phase is _FULL_FEATURE:
+        if self._tasks is not None and self.phase is Phase.FULL_FEATURE:
             self._tasks.complete_aborted_writes()
 
     def complete_task_management(self, itt: int, response: TaskFunctionResponse) -> None:
@@ -587,7 +586,7 @@ class Connection:
         # The first branch is a shortcut for the next SCSI Command in order, and equivalent to the last branch.
         if (
             raw.bhs[0] == _SCSI_COMMAND
-            and self.phase is _FULL_FEATURE
+            and self.phase is Phase.FULL_FEATURE
             and not raw.data_digest_failed
             and self._tasks is not None
             and self._window.try_accept(int.from_bytes(raw.bhs[24:28]))  # CmdSN

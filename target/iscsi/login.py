@@ -99,7 +99,7 @@ _NAMING_KEYS = frozenset({"InitiatorName", "TargetName", "SessionType"})
 security stage without authentication.
 """
 
-# Precomputed sets, because a Flag or Enum test costs more than the rest of a key's processing.
+# Precomputed sets, because a Flag test costs more than the rest of a key's processing.
 _LOGIN_KEYS = frozenset(key for key, rule in KEYS.items() if Use.LOGIN in rule.use)
 _DECLARATIVE_KEYS = frozenset(key for key, rule in KEYS.items() if rule.kind is NegotiationRule.DECLARATIVE)
 _OBSOLETE_KEYS = frozenset(key for key, rule in KEYS.items() if rule.kind is NegotiationRule.OBSOLETE)

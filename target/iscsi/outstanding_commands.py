@@ -52,9 +52,6 @@ from target.scsi.unit.task import ABORTED_OUTCOME, ScsiTask, TaskOutcome
 _EXTENDED_CDB: Final = 1  # AHSType (§11.2.2.1)
 _ATTRIBUTES: Final = (*TaskAttribute, *[TaskAttribute.SIMPLE] * (ATTRIBUTE + 1 - len(TaskAttribute)))
 """Task attributes indexed by the ATTR field. Reserved values map to SIMPLE."""
-_SIMPLE: Final = TaskAttribute.SIMPLE
-_ORDERED: Final = TaskAttribute.ORDERED
-_GOOD: Final = ScsiStatus.GOOD
 _BIDIRECTIONAL: Final = READ | WRITE
 _WRONG_DIRECTION_SENSE: Final = encode_sense(
     SenseData(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_FIELD_IN_COMMAND_INFORMATION_UNIT)
@@ -251,7 +248,7 @@ class OutstandingCommands:
 
         # Zero-copy data is read only as it is transmitted, which is safe only while all commands are unordered.
         if self._can_zero_copy:
-            if command.task.attribute is not _SIMPLE:
+            if command.task.attribute is not TaskAttribute.SIMPLE:
                 must_retry = self._disable_zero_copy(raw)
                 if must_retry:
                     self.complete(command, TaskOutcome(ScsiStatus.BUSY), "it must follow the data of an earlier read")
@@ -266,7 +263,7 @@ class OutstandingCommands:
             self._create_transfer(command)
 
         attribute = command.task.attribute
-        if attribute is _ORDERED or (self._has_barrier and attribute is not TaskAttribute.HEAD_OF_QUEUE):
+        if attribute is TaskAttribute.ORDERED or (self._has_barrier and attribute is not TaskAttribute.HEAD_OF_QUEUE):
             self._dormant.setdefault(command.lun, deque()).append(command)
             self._enable_dormant()
         elif command.transfer is None:
@@ -286,13 +283,13 @@ class OutstandingCommands:
             if not dormant:
                 del self._dormant[lun]
 
-        has_ordered_write = any(each.task.attribute is _ORDERED for each in self._soliciting.values())
+        has_ordered_write = any(each.task.attribute is TaskAttribute.ORDERED for each in self._soliciting.values())
         self._has_barrier = bool(self._dormant) or has_ordered_write
 
     def _must_wait(self, command: OutstandingCommand) -> bool:
         """Return True if a write to the same LUN still needs data, and either of the two is ORDERED."""
         older = [each for each in self._soliciting.values() if each.lun == command.lun]
-        return any(_ORDERED in (command.task.attribute, each.task.attribute) for each in older)
+        return any(TaskAttribute.ORDERED in (command.task.attribute, each.task.attribute) for each in older)
 
     def copy_tags(self) -> set[int]:
         """Return a new set of the Initiator Task Tags that a further command must not use."""
@@ -563,14 +560,14 @@ class OutstandingCommands:
         expected = command.expected_length
         available = len(data)
         transfer = outcome.transfer_length_bytes
-        if transfer < available or (status is not _GOOD and not flags & WRITE):
+        if transfer < available or (status is not ScsiStatus.GOOD and not flags & WRITE):
             transfer = available
         residual_flag, residual_count = (0, 0) if transfer == expected else compute_residual(expected, transfer)
 
         data_pdus = 0
         sense = outcome.sense
         if available and command.reserved_bytes:  # there is Data-In, and the initiator expects some
-            is_status_in_data = status is _GOOD and not sense  # saves the SCSI Response (§11.7.3)
+            is_status_in_data = status is ScsiStatus.GOOD and not sense  # saves the SCSI Response (§11.7.3)
             if available > expected:
                 data = slice_sendable(data, 0, expected)
             data_pdus = self._send_data_in(command, data, is_status_in_data, residual_flag, residual_count)
@@ -581,7 +578,7 @@ class OutstandingCommands:
                 if self.tracer is not None:
                     self.tracer.on_ended(command.bhs, status)
                 return
-        elif (available or not flags & WRITE) and transfer and expected and status is _GOOD:
+        elif (available or not flags & WRITE) and transfer and expected and status is ScsiStatus.GOOD:
             # The R and W bits contradict the CDB (§11.3.1): a read has data but lacks the R bit, or a write lacks the W
             # bit. The residual reports that no data was transferred. libiscsi's test suite expects GOOD for such a
             # read. A write must fail, or it would look successful.

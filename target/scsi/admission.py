@@ -38,7 +38,6 @@ from target.scsi.unit.restriction import Restriction, changes_unit, find_restric
 from target.scsi.unit.task import PEER_NEXUS
 
 _CDB_WORDS: Final = Struct(">QQ")
-_GOOD: Final = ScsiStatus.GOOD  # cached, because each access to an enum member costs a function call in Python 3.11
 _MODE_SENSE: Final = (OperationCode.MODE_SENSE_6, OperationCode.MODE_SENSE_10)
 """The MODE SENSE opcodes. They run despite a pending MODE PARAMETERS CHANGED, which the next command reports."""
 
@@ -134,14 +133,14 @@ class Admission:
 
         # Last, because a write that gets this far may make its host the owner of a quorum volume.
         if coordinator is None or nexus is PEER_NEXUS:
-            return _GOOD
+            return ScsiStatus.GOOD
         if row.touches_medium:
             return coordinator.access_status(nexus, writes=row.writes)
 
         # The owner's RESERVE holds only at its own array and until a reset, but a STOP would reach it from anywhere.
         if lu.pair is not None and is_change and row.operation_code not in _NEED_NO_OWNER:
             return lu.pair.owner_status(nexus)
-        return _GOOD
+        return ScsiStatus.GOOD
 
     def admits(self, lu: LogicalUnit, nexus: ITNexus, row: CommandRow) -> bool:
         """Return True if :meth:`check` admits a valid block command from a nexus that has no unit attention pending.
@@ -153,7 +152,7 @@ class Admission:
         if row.writes and lu.write_fence.former:
             return False  # the general path notes the first write after a win
         try:
-            return self.check(lu, nexus, row, b"", None) is _GOOD
+            return self.check(lu, nexus, row, b"", None) is ScsiStatus.GOOD
         except CheckCondition, VolumeError:
             return False
 

@@ -38,7 +38,8 @@ _BUSY_OUTCOME = ForwardedOutcome(ScsiStatus.BUSY)
 """The outcome of a command that was not executed. The host retries it."""
 _UNKNOWN_OUTCOME = ForwardedOutcome(OUTCOME_UNKNOWN)
 
-_FUA: Final = int(WriteFlag.FUA)  # enum operations are slow in Python 3.11
+# Plain ints, because each operation on an IntFlag is a call of Python code.
+_FUA: Final = int(WriteFlag.FUA)
 _PIECE: Final = int(WriteFlag.PIECE)
 _INCOMING_LIMITS = 1024, 64 << 20
 """The limits on the peer's FORWARD_WRITES frames in progress for one pair: number of frames, and payload bytes.

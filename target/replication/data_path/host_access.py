@@ -29,7 +29,6 @@ from target.scsi.unit.command_row import MediumAccess
 if TYPE_CHECKING:
     from target.replication.replica.replica import Replica
 
-_GOOD = ScsiStatus.GOOD
 _STANDBY = AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_STANDBY_STATE
 
 
@@ -215,14 +214,14 @@ def access_status(replica: Replica, nexus: ITNexus, *, writes: bool) -> ScsiStat
     """
     if writes and replica.identity.is_won_by_claim:
         status = owner_status(replica, nexus)
-        if status is not _GOOD:
+        if status is not ScsiStatus.GOOD:
             return status
 
     if replica.role is PairRole.S_VOL:
         if writes:
             check_write(replica)
         check_read(replica)
-    return _GOOD
+    return ScsiStatus.GOOD
 
 
 def check_read(replica: Replica) -> None:
@@ -317,7 +316,7 @@ def owner_status(replica: Replica, nexus: ITNexus) -> ScsiStatus:
     """Return GOOD if ``nexus`` may change an active/passive quorum disk, and otherwise BUSY or RESERVATION CONFLICT."""
     if replica.record.is_owner_in_doubt:
         return ScsiStatus.RESERVATION_CONFLICT
-    return _GOOD if replica.record.committed.owner is None else replica.owner.write_status(nexus)
+    return ScsiStatus.GOOD if replica.record.committed.owner is None else replica.owner.write_status(nexus)
 
 
 def _allow(replica: Replica) -> None:

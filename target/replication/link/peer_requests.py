@@ -20,9 +20,6 @@ from storage_model.pair.timeouts import (
 from storage_model.protocol.link_frames import Frame, FrameType
 from target.runtime.disk_work import DiskWork
 
-# Enum lookups are slow in Python 3.11.
-_READ = DiskWork.READ
-_DISK_PROBE = FrameType.DISK_PROBE
 _DISK_WORK = {
     **dict.fromkeys((FrameType.READ, FrameType.DIGEST, FrameType.HOLES, FrameType.DISK_PROBE), DiskWork.READ),
     **dict.fromkeys((FrameType.WRITE, FrameType.WRITES, FrameType.FORWARDED), DiskWork.CHANGE),
@@ -74,7 +71,7 @@ class PeerRequests[Connection]:
     def add(self, connection: Connection, frame: Frame) -> int:
         """Record the request ``frame``, and return the local ID to use in its answer."""
         local_id = next(self._local_ids)
-        work = DiskWork.FLUSH if frame.type is _DISK_PROBE and frame.flags else _DISK_WORK.get(frame.type)
+        work = DiskWork.FLUSH if frame.type is FrameType.DISK_PROBE and frame.flags else _DISK_WORK.get(frame.type)
         now = self._clock()
         self.pending[local_id] = PeerRequest(connection, frame.request, frame.pair, work, now, now, now)
         return local_id
@@ -82,7 +79,7 @@ class PeerRequests[Connection]:
     def complete(self, local_id: int) -> PeerRequest[Connection] | None:
         """Remove and return a request that has been executed. Return None if it has timed out or was discarded."""
         request = self.pending.pop(local_id, None)
-        if request is not None and self.pending and request.work is not None and request.work is not _READ:
+        if request is not None and self.pending and request.work is not None and request.work is not DiskWork.READ:
             earlier = self._progress.get(request.pair)
             first_id = local_id if earlier is None else min(local_id, earlier.first_id)
             self._progress[request.pair] = _Progress(first_id, self._clock())

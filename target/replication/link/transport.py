@@ -70,9 +70,6 @@ _FORWARD_INFLIGHT_LIMITS = 512, 32 << 20
 The peer stops reading from the link when it has too many requests in progress. It would then also miss the answers that
 those requests are waiting for. These limits are half of that threshold.
 """
-# Enum lookups are slow in Python 3.11.
-_ANSWER = FrameType.ANSWER
-_WRITES = FrameType.WRITES
 
 
 class _RejectionLog:
@@ -350,7 +347,7 @@ class LinkTransport:
         if (limit := self._limits.get(frame.type)) is not None:
             return self._request_limited(limit, connection, frame)
         future: EagerFuture[Frame] = EagerFuture()
-        connection.send_request(frame, future.complete, at_once=frame.type is _WRITES)
+        connection.send_request(frame, future.complete, at_once=frame.type is FrameType.WRITES)
         return future
 
     def send_request(self, frame: Frame, on_reply: Callable[[Frame | LinkDown], None]) -> None:
@@ -401,7 +398,7 @@ class LinkTransport:
         An answer is also dropped if its request arrived on an earlier connection or has already been answered.
         """
         connection = self._connection
-        is_answer = frame.type is _ANSWER
+        is_answer = frame.type is FrameType.ANSWER
         if is_answer:
             pending = self._peer_requests.complete(frame.request)
             if pending is None or pending.connection is not connection:

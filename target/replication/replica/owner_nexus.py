@@ -14,8 +14,6 @@ from storage_model.standards.scsi_task import ScsiStatus
 
 log = logging.getLogger("pairvol.pair")
 
-_GOOD = ScsiStatus.GOOD
-
 
 class UnitNexuses(Protocol):
     """The I_T nexuses of the replica's logical unit."""
@@ -127,10 +125,10 @@ class OwnerNexus:
 
         current = self.current
         if nexus == current:
-            return _GOOD
+            return ScsiStatus.GOOD
         if self._try_inherit(nexus):
             self._nexuses.reserve_for(nexus)
-            return _GOOD
+            return ScsiStatus.GOOD
 
         if current is not None and _is_same_host(current, nexus) and self._nexuses.is_draining(current):
             return ScsiStatus.BUSY  # retryable; a file system treats a conflict as the loss of its disk

@@ -23,7 +23,6 @@ CHUNK_BYTES = 1 << 20
 MAX_VOLUME_WRITE_BYTES: Final = 4 << 20
 """Maximum size of one volume write. A replicated write must fit into one frame of the replication link."""
 
-_GOOD: Final = ScsiStatus.GOOD
 _BUSY_OUTCOME: Final = TaskOutcome(ScsiStatus.BUSY)
 _PROTECT: Final = 0xE0
 _TRANSFER_LENGTH_BYTE = {6: 4, 10: 7, 12: 6, 16: 10}
@@ -119,7 +118,7 @@ async def write_blocks(
                     await _write_chunks(lu, task, lba * block_length, memoryview(data), fua=fua)
         finally:
             ranges.release(held)
-    return TaskOutcome(_GOOD, b"", b"", transfer_length_bytes)
+    return TaskOutcome(ScsiStatus.GOOD, b"", b"", transfer_length_bytes)
 
 
 def _must_queue(lu: LogicalUnit, pair: PairCoordinator, lba: int, length_bytes: int, *, fua: bool) -> bool:
@@ -218,9 +217,9 @@ def read(context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
     length = count * lu.block_length
     if direct is not None:
         if context.task.can_zero_copy and (file_range := direct.file_range_now(offset, length)) is not None:
-            return TaskOutcome(_GOOD, b"", b"", length, file_range)
+            return TaskOutcome(ScsiStatus.GOOD, b"", b"", length, file_range)
         if (data := direct.read_now(offset, length)) is not None:
-            return TaskOutcome(_GOOD, data, b"", length)
+            return TaskOutcome(ScsiStatus.GOOD, data, b"", length)
     if lu.batch_volume is not None:
         completion: Completion[TaskOutcome] = Completion()
         if lu.batch_volume.submit_reads([(offset, length)], partial(_on_read_done, completion)):
@@ -229,7 +228,9 @@ def read(context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
 
 
 def _on_read_done(completion: Completion[TaskOutcome], result: Sequence[Buffer] | Exception) -> None:
-    completion.complete(result if isinstance(result, Exception) else TaskOutcome(_GOOD, result[0], b"", len(result[0])))
+    completion.complete(
+        result if isinstance(result, Exception) else TaskOutcome(ScsiStatus.GOOD, result[0], b"", len(result[0]))
+    )
 
 
 async def _read(lu: LogicalUnit, flags: int, lba: int, count: int) -> TaskOutcome:
@@ -241,7 +242,7 @@ async def _read(lu: LogicalUnit, flags: int, lba: int, count: int) -> TaskOutcom
         data = await lu.volume.read(lba * block_length, length)
     else:
         data = await read_blocks(lu, lba, count)
-    return TaskOutcome(_GOOD, data, b"", length)
+    return TaskOutcome(ScsiStatus.GOOD, data, b"", length)
 
 
 async def read_blocks(lu: LogicalUnit, lba: int, count: int) -> Buffer:
@@ -273,7 +274,7 @@ def write(context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
     # Take the cheapest way that the volume accepts: a write without waiting, a callback, or a coroutine. Only the
     # coroutine can wait for a range lock or split the data.
     if 0 < length <= MAX_VOLUME_WRITE_BYTES and not (lu.range_lock.exclusive or context.task.is_aborted):
-        outcome = TaskOutcome(_GOOD, b"", b"", length)
+        outcome = TaskOutcome(ScsiStatus.GOOD, b"", b"", length)
         writes = [(offset, data)]
         if direct is not None and not fua and direct.write_now(writes):
             return outcome  # only a write that stalls needs a range lock, and register_stalled takes that

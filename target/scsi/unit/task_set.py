@@ -3,7 +3,6 @@
 from asyncio import Event
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final
 
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_task import TaskAttribute
@@ -11,10 +10,6 @@ from target.scsi.unit.task import ABORTED_OUTCOME, ScsiTask, TaskBatch, Timing
 
 MAX_TASKS = 2048
 """Maximum number of tasks per LU; further commands get TASK SET FULL. Far larger than a CmdSN window."""
-
-# Cached, because each access to an enum member costs a function call in Python 3.11.
-_ORDERED: Final = TaskAttribute.ORDERED
-_SIMPLE: Final = TaskAttribute.SIMPLE
 
 
 class TaskSet:
@@ -68,18 +63,18 @@ class TaskSet:
 
     def add(self, task: ScsiTask) -> None:
         """Add a task. The caller has checked :attr:`is_full`."""
-        if task.attribute is not _SIMPLE:
+        if task.attribute is not TaskAttribute.SIMPLE:
             self._split_batches()  # batched tasks are older and must precede this one
         self._tasks[id(task)] = task
         if self.stalled:
             self.stalled.pop(id(task), None)  # it is an ordinary task from now on
-        if task.attribute is _ORDERED:
+        if task.attribute is TaskAttribute.ORDERED:
             self.ordered.append(task)
 
     def remove(self, task: ScsiTask) -> None:
         key = id(task)
         del self._tasks[key]
-        if task.attribute is _ORDERED:
+        if task.attribute is TaskAttribute.ORDERED:
             self.ordered = [other for other in self.ordered if other is not task]
         if self._watchers:
             self._notify(key)
