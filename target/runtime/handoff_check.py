@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from target.runtime.loop_handoff import BlockingCall, HandoffLoop
 
-TESTED_VERSIONS: Final = ((3, 11), (3, 12), (3, 13), (3, 14), (3, 15))
+TESTED_VERSIONS: Final = ((3, 14), (3, 15))
 """Add a version of CPython when tests/unit/{runtime,iscsi,link} pass on it, and list it in pyproject.toml."""
 _SELF_CHECK_TIMEOUT_SECONDS = 20.0
 """The time limit that ends a deadlocked self-check of the event-loop handoff. A healthy one takes about 1 ms."""
@@ -48,8 +48,6 @@ def _find_missing_names(loop: asyncio.AbstractEventLoop) -> list[str]:
         *((asyncio.Handle, name) for name in ("_context", "_cancelled", "_callback", "_args")),
         *((asyncio.TimerHandle, name) for name in ("_when", "_scheduled")),
         (asyncio.events, "_set_running_loop"),
-        (asyncio.tasks, "_enter_task"),
-        (asyncio.tasks, "_leave_task"),
     )
     return [name for owner, name in private_names if not hasattr(owner, name)]
 
@@ -110,7 +108,7 @@ class _SelfCheckLoop(HandoffLoop):
         self.handoff.blocking_calls.append(self._call)
         self._failures.put("")
         self._second_task_ran.wait()
-        self.handoff.reacquire_loop(self._call)
+        self.handoff.reacquire_loop()
         if asyncio.current_task() is not task or second.result() is not second:
             self._fail("wrong current task")
 

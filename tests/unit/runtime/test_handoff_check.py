@@ -40,7 +40,7 @@ OBSTACLES: dict[str, Callable[[Patch], None]] = {
     "has not been tested with cpython 3.": lambda patch: patch.setattr(handoff_check, "TESTED_VERSIONS", ()),
     "free-threaded": lambda patch: patch.setattr(sys, "abiflags", "t"),
     "debug mode": lambda patch: patch.setenv("PYTHONASYNCIODEBUG", "1"),
-    "asyncio has no _leave_task": lambda patch: patch.delattr(asyncio.tasks, "_leave_task"),
+    "asyncio has no _set_running_loop": lambda patch: patch.delattr(asyncio.events, "_set_running_loop"),
     "self-check failed (TypeError": lambda patch: patch.setattr(HandoffLoop, "prepare_handoff", _raise),
     "cannot enter context": lambda patch: patch.setattr(lean_loop, "_copy_context_if_entered", id),
     "self-check failed (timeout)": _deadlock,
@@ -70,7 +70,7 @@ def test_self_check_passes_on_this_interpreter_and_leaves_no_thread(caplog: pyte
 
 
 def test_array_can_be_imported_without_private_asyncio_names() -> None:
-    removal = "del asyncio.tasks._enter_task, asyncio.tasks._leave_task, asyncio.events._set_running_loop"
+    removal = "del asyncio.events._set_running_loop"
     subprocess.run(
         [sys.executable, "-c", f"import asyncio; {removal}; import target.cli.array"], check=True, timeout=60
     )
