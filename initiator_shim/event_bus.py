@@ -19,7 +19,7 @@ from collections import deque
 import aiomqtt
 
 from storage_model.options.broker import Broker
-from storage_model.process.mqtt_connection import MqttConnection, is_cancelled
+from storage_model.process.mqtt_connection import MqttConnection
 
 HEARTBEAT_SECONDS = 1.0
 MAX_QUEUED_EVENTS = 100
@@ -68,9 +68,6 @@ class ShimEventBus:
         next_heartbeat = loop.time()
         try:
             while True:
-                if is_cancelled():  # before Python 3.12, aiomqtt can swallow the CancelledError
-                    raise asyncio.CancelledError
-
                 if loop.time() >= next_heartbeat:
                     self._seq += 1
                     await self._publish_presence(client, online=True)

@@ -28,18 +28,10 @@ def parse_toml(text: str, where: str, example: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except (ValueError, RecursionError) as error:  # RecursionError: deep nesting; ValueError: also a huge integer
-        if character := _find_unusual_character(text, str(error)):
+        # The parser's own copy of the text has the line endings that its position refers to.
+        character = error.doc[error.pos : error.pos + 1] if isinstance(error, tomllib.TOMLDecodeError) else ""
+        if character != "\n" and not (character.isascii() and character.isprintable()):
             name = f"U+{ord(character):04X} {unicodedata.name(character, '')}".rstrip()
             raise UserError(f"{where}: not TOML: {error}, where it has {name}", fix="type that line again") from None
         fix = f'correct that line, and put text in quotes, as in "10G"; {example}'
         raise UserError(f"{where}: not TOML: {error}", fix=fix) from None
-
-
-def _find_unusual_character(text: str, error: str) -> str:
-    """Return the character at the position of a TOML ``error`` if it is not printable ASCII, and otherwise ""."""
-    position = re.search(r"at line (\d+), column (\d+)", error)  # the exception has attributes only from Python 3.14 on
-    if position is None:
-        return ""
-    line, column = map(int, position.groups())
-    character = text.split("\n")[line - 1][column - 1 : column]
-    return "" if character.isascii() and character.isprintable() else character

@@ -127,10 +127,7 @@ class MqttConnection:
 
 
 def is_cancelled() -> bool:
-    """Return whether the current task has a pending cancellation.
-
-    Before Python 3.12, ``asyncio.wait_for``, which aiomqtt uses, can swallow the CancelledError.
-    """
+    """Return whether the current task has a pending cancellation."""
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0
 

@@ -37,11 +37,10 @@ def _decode_pem(data: bytes) -> str:
 def create_outside_context(*, cafile: str | None = None, cadata: str | None = None) -> ssl.SSLContext:
     """Return a client context for another program's server, by default with the system's CAs. Raises OSError.
 
-    It accepts the same certificates with each version of Python. The defaults of 3.13 refuse a CA without keyUsage,
-    which ``openssl req -x509`` makes, and those of 3.11 refuse an intermediate CA without its root.
+    Unlike Python's defaults, it accepts a CA without keyUsage, which ``openssl req -x509`` makes.
     """
     context = ssl.create_default_context(cafile=cafile, cadata=cadata)
-    context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context
 
 

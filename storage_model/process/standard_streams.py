@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Buffer, Iterator
 from contextlib import contextmanager
 
 from storage_model.errors import UserError
@@ -106,14 +106,15 @@ class NonBlockingStream(io.RawIOBase):
         """Return True, because ``io`` requires this of a stream that supports writing."""
         return True
 
-    def write(self, lines: bytes | memoryview, /) -> int:  # type: ignore[override]  # Buffer needs Python 3.12
+    def write(self, lines: Buffer, /) -> int:
         """Queue the data and wait up to WRITE_TIMEOUT_SECONDS for it to drain. Always returns the full length."""
+        data = bytes(lines)
         with self._changed:
-            self._queue.add(bytes(lines))
+            self._queue.add(data)
             self._changed.notify_all()
             if self._is_keeping_up:
                 self._is_keeping_up = self.wait_drained(WRITE_TIMEOUT_SECONDS)
-        return len(lines)
+        return len(data)
 
     def wait_drained(self, seconds: float) -> bool:
         """Wait up to ``seconds`` for the queue to drain, and return whether it has. Failed writes count as drained."""

@@ -48,7 +48,7 @@ log = logging.getLogger("pairvol.array")
 async def _wait_shielded[T](task: asyncio.Task[T], seconds: float) -> T:
     """Return the task's result, or raise TimeoutError after ``seconds`` without cancelling the task.
 
-    ``asyncio.wait_for`` is unsuitable: since Python 3.12 it needs a current task, and a command starts without one.
+    ``asyncio.wait_for`` is unsuitable: it needs a current task, and a command starts without one.
     """
     shielded = asyncio.shield(task)
     try:

@@ -8,7 +8,7 @@ from typing import Any
 _LINE_BREAK = re.compile(r"\n(?: {3,}|(?=\S))")
 """The start of a continuation line. Only the rows of a table are indented by two spaces."""
 _COLOUR = re.compile(r"\x1b\[[\d;]*m")
-"""From Python 3.14 on, argparse adds these on a terminal. They take no columns."""
+"""The escape sequences that argparse adds on a terminal. They take no columns."""
 _FIRST_COLUMN = re.compile(r"  (?:\S.{0,26}? {2,})?")
 
 

@@ -70,7 +70,7 @@ class HeartbeatNetwork:
                 try:
                     yield heartbeat
                 finally:
-                    heartbeat.stop()  # before Python 3.12, aiomqtt can lose a cancellation
+                    heartbeat.stop()
                     await task
 
     async def _serve_client(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

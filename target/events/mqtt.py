@@ -114,13 +114,13 @@ class EventBus:
         """
         await self._publish_states(client)
         await client.publish(self._presence_topic, _presence_payload(True), qos=1, retain=True)
-        while not is_cancelled():
+        while True:
             await self._wakeup.wait()
             self._wakeup.clear()
             await self._publish_states(client)
 
     async def _publish_states(self, client: aiomqtt.Client) -> None:
-        while self._unpublished and not is_cancelled():
+        while self._unpublished:
             topic, message = next(iter(self._unpublished.items()))
             await client.publish(topic, message, qos=1, retain=True)
             if self._unpublished.get(topic) == message:

@@ -480,7 +480,7 @@ class PortalConnection(asyncio.BufferedProtocol):
 
         if not rest:
             return
-        transport.write(b"".join(rest))  # not writelines, which skips flow control in Python 3.12.0 to 3.12.8
+        transport.write(b"".join(rest))  # not writelines, which would keep views of the caller's buffers
         if transport.get_write_buffer_size() > MAX_UNSENT_BYTES:
             transport.pause_reading()
 

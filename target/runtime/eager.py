@@ -1,6 +1,6 @@
 """Eager coroutine execution: a Task is created only if the coroutine needs one. [C]
 
-Most SCSI commands never suspend, and a Task would cost as much as the command. Python 3.12's eager tasks are similar.
+Most SCSI commands never suspend, and a Task would cost as much as the command. asyncio's eager tasks are similar.
 
 A replicated write or flush does suspend, but only for its disk and its peer. Those are :class:`EagerFuture` objects,
 which resume a coroutine of :func:`run` directly, without a Task or an event-loop iteration. If the coroutine awaits

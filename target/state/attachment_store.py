@@ -57,7 +57,7 @@ class AttachmentStore:
     async def flush(self) -> None:
         """Wait until the changes that no transaction has taken yet are saved, for at most FLUSH_TIMEOUT_SECONDS."""
         if self._changed and self._save_task is not None:
-            # A logout starts outside a task, where wait_for() fails from Python 3.12 on.
+            # A logout starts outside a task, where wait_for() fails.
             saved = asyncio.ensure_future(self._saved.wait())
             await asyncio.wait([saved], timeout=FLUSH_TIMEOUT_SECONDS)
             saved.cancel()

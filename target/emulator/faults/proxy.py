@@ -102,7 +102,7 @@ class LinkProxy:
 
     async def close(self) -> None:
         if self._server is not None:
-            # Not wait_closed(): from Python 3.12 on, it waits for every connection, also for one that is stalled.
+            # Not wait_closed(): it waits for every connection, also for one that is stalled.
             close_server(self._server)
         await self._relays.stop()
 

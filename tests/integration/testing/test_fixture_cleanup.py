@@ -1,6 +1,5 @@
 """Two sites leave nothing open, because a finalizer's ResourceWarning fails a user's tests under ``-W error``."""
 
-import asyncio
 import gc
 import threading
 from collections.abc import Callable
@@ -12,20 +11,6 @@ import pytest
 
 from pairvol.testing import ActiveActivePair, ArrayPair
 from target.testing.sites import TwoSites
-
-
-@pytest.fixture
-def unclosed_writers(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The writers that were finalized while open. Early versions of Python 3.11 do not warn about these themselves."""
-    unclosed: list[str] = []
-
-    def finalize(writer: asyncio.StreamWriter) -> None:
-        if not writer.is_closing():
-            unclosed.append(repr(writer))
-
-    gc.collect()  # the garbage of earlier tests
-    monkeypatch.setattr(asyncio.StreamWriter, "__del__", finalize, raising=False)
-    return unclosed
 
 
 def log_in(sites: TwoSites) -> None:
@@ -55,14 +40,14 @@ def cut_link(sites: TwoSites) -> None:
     "start", [ArrayPair, partial(ArrayPair, witness=True), ActiveActivePair], ids=["quorum", "witness", "active-active"]
 )
 def test_closed_sites_leave_no_connection_or_thread(
-    start: Callable[[Path], TwoSites], action: Callable[[TwoSites], None], unclosed_writers: list[str], tmp_path: Path
+    start: Callable[[Path], TwoSites], action: Callable[[TwoSites], None], tmp_path: Path
 ) -> None:
+    gc.collect()  # the garbage of earlier tests
     threads = set(threading.enumerate())
 
     with closing(start(tmp_path)) as sites:
         action(sites)
     del sites
-    gc.collect()  # any other open resource warns here, which fails the test
+    gc.collect()  # any open resource warns here, which fails the test
 
-    assert not unclosed_writers
     assert set(threading.enumerate()) <= threads

@@ -13,7 +13,7 @@ async def execute(site: Site, cdb: bytes, data: bytes = b"") -> TaskOutcome:
     """Execute a CDB, retrying on BUSY and unit attentions as a host does."""
     while True:
         task = ScsiTask(site.nexus(), site.lu.lun, 1, cdb, data, 1 << 20)
-        # A task of its own lets the arrays run before each attempt. Since Python 3.12, wait_for() creates none.
+        # A task of its own lets the arrays run before each attempt. wait_for() creates none.
         outcome = await asyncio.wait_for(asyncio.create_task(site.server.execute(task)), 10)
         attention = outcome.status is ScsiStatus.CHECK_CONDITION and outcome.sense[2] & 0x0F == 6
         if outcome.status is not ScsiStatus.BUSY and not attention:

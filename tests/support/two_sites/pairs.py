@@ -285,7 +285,7 @@ class Group(InMemorySites):
 async def refusal(command: Awaitable[int]) -> Refusal | None:
     """Await a pair request and return the reason for its rejection, or None if it succeeded."""
     try:
-        await asyncio.wait_for(asyncio.ensure_future(command), 5)  # a task in every version of Python
+        await asyncio.wait_for(asyncio.ensure_future(command), 5)  # wait_for() itself creates no task
     except PairRefused as refused:
         return refused.refusal
     return None

@@ -4,7 +4,6 @@ The namespace is anonymous. It is held by a child process that exits with this p
 """
 
 import asyncio
-import ctypes
 import os
 import sys
 from collections.abc import Callable
@@ -19,7 +18,6 @@ HOST_ADDRESS = "10.99.0.1"
 GUESTS = (1, 2, 3)
 _SETUP_SECONDS = 30.0
 _COMMAND_SECONDS = 60.0
-_CLONE_NEWNET = 0x40000000
 
 
 class Namespace:
@@ -55,8 +53,7 @@ class Namespace:
 
         def enter_and_call() -> T:
             with Path(f"/proc/{self._holder.pid}/ns/net").open() as namespace:
-                if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), _CLONE_NEWNET):  # os.setns needs 3.12
-                    raise OSError(ctypes.get_errno(), "setns failed")
+                os.setns(namespace, os.CLONE_NEWNET)
             return function()
 
         with ThreadPoolExecutor(1) as thread:

@@ -214,7 +214,7 @@ def test_run_returns_on_the_original_thread_after_the_disk_recovers() -> None:
 
     async def main(loop: HandoffLoop) -> int:
         loop.call_soon(call_blocking, loop, disk.write, "")
-        await asyncio.sleep(0)  # not to_thread(): from Python 3.14 on it does not suspend if its thread is done at once
+        await asyncio.sleep(0)  # not to_thread(): it does not suspend if its thread is done at once
         threading.Timer(0.05, answer).start()
         return threading.get_ident()
 

@@ -6,10 +6,8 @@ import socket
 import ssl
 import time
 from asyncio.trsock import TransportSocket
-from collections.abc import Iterable
 from itertools import chain
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -245,28 +243,7 @@ def test_unauthenticated_client_gets_no_payload_buffer() -> None:
     assert len(peer.receive_data(b"", 0)) == 1
 
 
-def writelines_of_312(self: Any, buffers: Iterable[Buffer]) -> None:
-    """Emulate ``writelines`` of Python 3.12.0 to 3.12.8, which never pauses or resumes the protocol."""
-    data = b"".join(buffers)
-    if not self._buffer:
-        with contextlib.suppress(BlockingIOError):
-            data = data[self._sock.send(data) :]
-    self._buffer.extend(data)
-    if self._buffer:
-        self._loop._add_writer(self._sock_fd, self._write_ready)
-
-
-def writelines_of_3129(self: Any, buffers: Iterable[Buffer]) -> None:
-    """Emulate ``writelines`` of Python 3.12.9 and later, which appends to the buffer and sends at once."""
-    self._buffer.extend(b"".join(buffers))
-    self._write_ready()
-    if self._buffer:
-        self._loop._add_writer(self._sock_fd, self._write_ready)
-        self._maybe_pause_protocol()
-
-
-async def test_large_send_completes_when_writelines_never_pauses_the_protocol(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("asyncio.selector_events._SelectorSocketTransport.writelines", writelines_of_312)
+async def test_send_that_exceeds_the_socket_buffer_completes() -> None:
     async with two_ends() as (a, _):
         payload = bytes(8 * MEBIBYTE)
         async with asyncio.timeout(20):
@@ -274,9 +251,8 @@ async def test_large_send_completes_when_writelines_never_pauses_the_protocol(mo
         assert answer.payload == payload
 
 
-async def test_disconnect_sends_unsent_data_exactly_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_disconnect_sends_unsent_data_exactly_once() -> None:
     """The socket may accept all remaining data during the disconnect."""
-    monkeypatch.setattr("asyncio.selector_events._SelectorSocketTransport.writelines", writelines_of_3129)
     async with two_ends() as (a, b):
         b.stream.pause_reading()
         await wait_until(lambda: not b.stream.is_reading(), what="nothing is read")
