@@ -19,5 +19,7 @@ def open_read_only(path: Path) -> sqlite3.Connection:
 
     # No array is running. In exclusive mode, the index is in memory, and without locks that mode needs no write access.
     database = sqlite3.connect(f"{uri}?mode=ro&vfs=unix-none", uri=True)
+    # Otherwise the close deletes a log that has no committed transaction.
+    database.setconfig(sqlite3.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE)
     database.execute("PRAGMA locking_mode = EXCLUSIVE")
     return database
