@@ -15,7 +15,7 @@ import stat
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import cache
+from functools import cache, partial
 from threading import Lock
 from typing import Final
 
@@ -47,12 +47,7 @@ def read_cached(descriptor: int, buffers: Sequence[bytearray | memoryview], offs
 
     Raises OSError: EAGAIN if the first page is not cached, EOPNOTSUPP if the system cannot read without waiting.
     """
-    try:
-        return os.preadv(descriptor, buffers, offset_bytes, RWF_NOWAIT)
-    except NotImplementedError:
-        if _preadv2 is None:
-            raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP)) from None
-    return _call_libc(_preadv2, descriptor, buffers, offset_bytes, RWF_NOWAIT)
+    return _flagged_preadv(descriptor, buffers, offset_bytes, RWF_NOWAIT)
 
 
 def write_durably(descriptor: int, data: Buffer, offset_bytes: int) -> int:
@@ -89,6 +84,23 @@ def _call_libc(
         if (code := ctypes.get_errno()) != errno.EINTR:
             raise OSError(code, os.strerror(code))
     return done
+
+
+def _refuse_flags(*_arguments: object) -> int:
+    raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
+
+
+def _choose_flagged_preadv() -> Callable[[int, Sequence[bytearray | memoryview], int, int], int]:
+    """Return a function that is like ``os.preadv``, and accepts flags if Python or the C library does."""
+    try:
+        with suppress(OSError):  # the descriptor is invalid, but Python checks the flags first
+            os.preadv(-1, [], 0, RWF_NOWAIT)
+    except NotImplementedError:
+        return _refuse_flags if _preadv2 is None else partial(_call_libc, _preadv2)
+    return os.preadv
+
+
+_flagged_preadv = _choose_flagged_preadv()
 
 
 def round_to_folios(start: int, end: int) -> tuple[int, int]:

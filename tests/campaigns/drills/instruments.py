@@ -17,6 +17,7 @@ from typing import Any
 from unittest.mock import patch
 
 from target.__main__ import main
+from target.volumes import file_system
 
 BAD_BLOCK_BYTES = 4096
 _SECONDS = struct.Struct("d")
@@ -75,6 +76,8 @@ class Instruments:
         with ExitStack() as patches:
             for name, wrapper in wrappers.items():
                 patches.enter_context(patch.object(os, name, partial(wrapper, getattr(os, name))))
+            read_cached = partial(self._read, file_system.read_cached)
+            patches.enter_context(patch.object(file_system, "read_cached", read_cached))
             yield
 
 

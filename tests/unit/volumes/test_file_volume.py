@@ -10,6 +10,7 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.volume import MediumFailure, SpaceExhausted
+from target.volumes import file_system
 from target.volumes.file_volume import FileVolume
 
 SIZE = 1 << 20
@@ -130,6 +131,7 @@ async def test_a_read_error_is_never_out_of_space(volume, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(os, "pread", fail)
         patch.setattr(os, "preadv", fail)
+        patch.setattr(file_system, "read_cached", fail)
         with pytest.raises(MediumFailure):
             await volume.read(0, 512)
 

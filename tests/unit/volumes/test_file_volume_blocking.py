@@ -12,7 +12,7 @@ import pytest
 
 from storage_model.volume import MediumFailure
 from target.runtime import eager
-from target.volumes import file_volume, inline_io
+from target.volumes import file_system, file_volume, inline_io
 from target.volumes.file_system import RWF_NOWAIT, PageCache, is_on_memory_fs
 from target.volumes.file_volume import FileVolume
 from tests.support import handoff_loop
@@ -21,6 +21,18 @@ SIZE = 1 << 20
 
 
 PREADV = os.preadv
+FLAGGED_PREADV = file_system._flagged_preadv
+
+
+@pytest.fixture(autouse=True)
+def all_reads_through_os(monkeypatch):
+    """Let a test intercept the reads with flags at ``os.preadv``, also with a Python that rejects flags."""
+
+    def preadv(descriptor, buffers, offset, flags=0):
+        return FLAGGED_PREADV(descriptor, buffers, offset, flags) if flags else PREADV(descriptor, buffers, offset)
+
+    monkeypatch.setattr(os, "preadv", preadv)
+    monkeypatch.setattr(file_system, "_flagged_preadv", lambda *arguments: os.preadv(*arguments))
 
 
 class Calls:

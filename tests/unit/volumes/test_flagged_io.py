@@ -23,6 +23,10 @@ class _Iovec(ctypes.Structure):
     _fields_ = (("address", ctypes.c_void_p), ("length", ctypes.c_size_t))
 
 
+def choose_preadv_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(file_system, "_flagged_preadv", file_system._choose_flagged_preadv())
+
+
 class System:
     """A Python and a C library in which ``provider`` accepts flags, over a disk that can fail or have nothing cached.
 
@@ -33,6 +37,7 @@ class System:
         self.is_cached = True
         self.sync_errors: list[int] = []
         self.syncs = 0
+        self.rejected_calls = 0
         self.blocking_reads_on_loop = 0
         self._provider = provider
         self._preadv = os.preadv
@@ -44,10 +49,12 @@ class System:
         monkeypatch.setattr(os, "fdatasync", self._sync)
         monkeypatch.setattr(file_system, "_preadv2", self._in_libc(self._read) if provider == "libc" else None)
         monkeypatch.setattr(file_system, "_pwritev2", self._in_libc(self._write) if provider == "libc" else None)
+        choose_preadv_again(monkeypatch)
 
     def _in_python(self, call: Callable[..., int]) -> Callable[..., int]:
         def function(descriptor, buffers, offset, flags=0):
             if flags and self._provider != "python":
+                self.rejected_calls += 1
                 raise NotImplementedError("preadv2: flags unavailable on this platform")
             return call(descriptor, buffers, offset, flags)
 
@@ -150,6 +157,15 @@ async def test_cached_read_needs_no_thread(volume: FileVolume) -> None:
 
 
 @pytest.mark.parametrize("system", ["libc"], indirect=True)
+async def test_cached_read_does_not_try_a_python_that_rejects_flags(system: System, volume: FileVolume) -> None:
+    """The exception would take a third of the read's time."""
+    await volume.write(0, PAGE)
+    system.rejected_calls = 0
+    assert volume.read_now(0, 4096) == PAGE
+    assert system.rejected_calls == 0
+
+
+@pytest.mark.parametrize("system", ["libc"], indirect=True)
 async def test_interrupted_call_of_the_c_library_is_retried(system: System, volume: FileVolume) -> None:
     system.sync_errors = [errno.EINTR]
     await volume.write(0, PAGE, fua=True)
@@ -166,6 +182,7 @@ def test_real_system_calls_transfer_data_beyond_4_gib(
     if python_rejects_flags:
         monkeypatch.setattr(os, "preadv", reject)
         monkeypatch.setattr(os, "pwritev", reject)
+        choose_preadv_again(monkeypatch)
     offset = 5 << 30
     parts = [bytearray(2), bytearray(4)]
     with open(tmp_path / "sparse", "w+b") as file:
