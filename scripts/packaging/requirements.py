@@ -1,16 +1,13 @@
-"""Print every requirement in pyproject.toml, one per line, for ``scripts/lock`` and ``scripts/verify lowest``.
+"""Print every requirement in pyproject.toml, one per line, for ``scripts/lock``.
 
 This module needs only the standard library, because it runs before the dependencies are installed.
 """
 
-import argparse
-import re
 import tomllib
 from itertools import chain
 from pathlib import Path
 
 _PYPROJECT = Path(__file__).resolve().parents[2] / "pyproject.toml"
-_LOWER_BOUND = re.compile(r"([\w.-]+)(?:\[.*\])?>=([\w.]+)")
 
 
 def read_requirements() -> list[str]:
@@ -25,20 +22,5 @@ def read_requirements() -> list[str]:
     ]
 
 
-def pin_lower_bounds(requirements: list[str]) -> list[str]:
-    """Return the constraint ``name==X`` for each requirement that starts with ``name>=X``."""
-    bounds = (_LOWER_BOUND.match(requirement) for requirement in requirements)
-    return [f"{bound[1]}=={bound[2]}" for bound in bounds if bound]
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--lowest", action="store_true", help="print constraints that select the lower bounds")
-    requirements = read_requirements()
-    if parser.parse_args().lowest:
-        requirements = pin_lower_bounds(requirements)
-    print(*requirements, sep="\n")
-
-
 if __name__ == "__main__":
-    main()
+    print(*read_requirements(), sep="\n")

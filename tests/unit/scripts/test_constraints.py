@@ -8,7 +8,7 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from scripts.packaging.requirements import pin_lower_bounds, read_requirements
+from scripts.packaging.requirements import read_requirements
 from target.testing.harness.processes import ROOT
 
 CONSTRAINTS = "scripts/lib/constraints.txt"
@@ -29,11 +29,6 @@ def test_each_requirement_is_locked_within_its_range() -> None:
         versions = [version for name, version in pins if name == canonicalize_name(requirement.name)]
         assert versions, f"{requirement} is not locked; run scripts/lock"
         assert all(version in requirement.specifier for version in versions), f"{requirement}: run scripts/lock"
-
-
-def test_lower_bounds_become_exact_versions() -> None:
-    requirements = ["tomli-w>=1.1,<2", "furo[extra]>=2025.12.19", "wheel"]
-    assert pin_lower_bounds(requirements) == ["tomli-w==1.1", "furo==2025.12.19"]
 
 
 def test_environment_gets_the_constraints_and_is_installed_again_only_if_they_change(tmp_path: Path) -> None:
