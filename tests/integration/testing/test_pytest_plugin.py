@@ -4,6 +4,7 @@ import subprocess
 import sys
 
 OLD_PYTEST = """
+import inspect
 import sys
 import pytest
 
@@ -15,6 +16,10 @@ def hookimpl(*, hookwrapper=False, optionalhook=False, tryfirst=False, trylast=F
 pytest.hookimpl = hookimpl
 del pytest.Stash, pytest.StashKey, pytest.Config, pytest.CallInfo, pytest.FixtureDef, pytest.FixtureRequest
 import pairvol.pytest_plugin
+
+for member in map(inspect.unwrap, vars(pairvol.pytest_plugin).values()):
+    if inspect.isfunction(member) and member.__module__ == "pairvol.pytest_plugin":
+        inspect.signature(member)  # evaluates the annotations
 
 vars(pytest).update(own_names)
 sys.exit(pytest.main(["-p", "pairvol.pytest_plugin", "-rN", "--disable-plugin-autoload"]))

@@ -4,6 +4,9 @@ pytest loads this module in every run, so it imports pairvol only when a fixture
 under pytest 6, which has neither ``Stash`` nor ``specname``.
 """
 
+# An older pytest evaluates the annotations of hooks and fixtures, whose names may not exist at run time.
+from __future__ import annotations
+
 import sys
 import tempfile
 import time
