@@ -576,7 +576,7 @@ def make_takeover_epoch(
         write_cache=record.write_cache,
         is_half_copied=record.has_half_copy(request.serial) or promotes_half_copy,
     )
-    value = with_winner(value, committed)
+    value = with_winner(value, committed, is_quorum=is_quorum)
     return value if keeps_wwid else _with_new_wwid(value)
 
 
@@ -679,6 +679,7 @@ def make_ownership_epoch(record: PairRecord, request: PairRequest) -> PairEpoch:
     _check_preconditions(record, request, is_quorum=True)
     committed = record.basis
     base = replace(committed, epoch=committed.epoch + 1, state=PairState.PSUE, group="", should_arm=True)
+    base = with_winner(base, committed, is_quorum=True)
 
     if request.verb is PairVerb.RELEASE:
         return _release_epoch(base, record, request)
@@ -686,7 +687,7 @@ def make_ownership_epoch(record: PairRecord, request: PairRequest) -> PairEpoch:
         return base
 
     if committed.should_arm or committed.is_owned_by(request.serial, request.claim):
-        return with_winner(replace(base, owner=Owner(request.serial, request.claim), should_arm=False), committed)
+        return with_winner(replace(base, owner=Owner(request.serial, request.claim), should_arm=False), base)
     if committed.owner is None:
         raise PairRefused(Refusal.SUSPENDED_BY_ERROR)
     raise PairRefused(Refusal.OWNED, committed.owner)

@@ -6,7 +6,7 @@ import pytest
 
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import Owner, PairEpoch, PairRecord, PairRefused
-from storage_model.pair.request import PairRequest, next_epoch
+from storage_model.pair.request import PairRequest, make_ownership_epoch, next_epoch
 from storage_model.pair.states import PairState, PairVerb
 
 A = "30095"
@@ -37,8 +37,15 @@ def test_winner_outlives_its_ownership(state: PairState, ending: PairRequest) ->
     assert (value.owner, value.sole_writer) == (None, OLD.initiator_name)
 
 
-def test_epoch_after_one_without_a_winner_makes_the_owner_the_winner() -> None:
-    assert follow(make_record(PairState.PAIR, None), ENDS_OF_OWNERSHIP[0][1]).winner == OLD.initiator_name
+@pytest.mark.parametrize(("state", "ending"), ENDS_OF_OWNERSHIP)
+def test_epoch_after_one_without_a_winner_makes_the_owner_the_winner(state: PairState, ending: PairRequest) -> None:
+    assert follow(make_record(state, None), ending).winner == OLD.initiator_name
+
+
+@pytest.mark.parametrize("verb", [PairVerb.RELEASE, PairVerb.RESYNC])
+def test_standalone_array_records_a_winner_after_an_epoch_without_one(verb: PairVerb) -> None:
+    value = make_ownership_epoch(make_record(PairState.PSUE, None), PairRequest(verb, A, claim=OLD))
+    assert value.winner == OLD.initiator_name
 
 
 def test_forced_takeover_that_names_an_owner_makes_it_the_winner() -> None:
