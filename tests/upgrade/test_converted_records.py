@@ -12,9 +12,12 @@ from storage_model.reservations.persistent import PersistentReservation, Registr
 from storage_model.reservations.replicated import ReservationEffects, ReservationProposal, ReservationUpdate
 from storage_model.snapshot import RestoreIntent
 from storage_model.standards.scsi_sense import AscAscq
+from target.backup.model.lineage import IntactStore, Mark
+from target.backup.source.provenance import Marks
 from target.scsi.unit.logical_unit import UnitIdentity
 from target.scsi.unit.sanitize_state import EraseMethod, MediumOperation
 from target.state.metadata_store import MetadataStore
+from target.state.site_files import SiteFiles
 from target.state.stored_format import METADATA_FILE
 from target.volumes.volume_identity import read_volume_id
 from tests.upgrade.sample_site import unpack_site
@@ -121,6 +124,25 @@ def test_samples_that_hosts_could_overwrite_are_dropped(tmp_path):
         records = [store.load_content(volume_id) for volume_id in ("open", "closed")]
 
     assert [(each.samples, each.is_depleted) for each in records] == [((), True), (((0, "ab"),), False)]
+
+
+def convert_marks(directory, text):
+    """Return berlin's files, converted with ``text`` as the marks of its backups."""
+    source = unpack_site("0.3.0", directory)
+    files = SiteFiles(directory / "berlin")
+    files.write_secret("backups.json", text)
+    source.prepare()
+    return files
+
+
+def test_backup_mark_with_a_former_wwid_keeps_its_line_and_its_intact_stores(tmp_path):
+    text = b'{"marks":{"db":{"line":"ab","number":2,"intact":{"id":{"wwid":"60bb","former_wwid":"60aa"}}},"new":{}}}'
+    assert Marks(convert_marks(tmp_path, text)).get("db") == Mark("ab", 2, intact={"id": IntactStore("60bb")})
+
+
+def test_damaged_backup_marks_do_not_stop_the_conversion(tmp_path):
+    text = b'{"marks":{"db":{"intact":{"id":{"former_wwid":'
+    assert convert_marks(tmp_path, text).read_secret("backups.json") == text
 
 
 def test_backup_of_a_site_converts_to_the_same_identity_as_the_site(tmp_path):

@@ -34,6 +34,7 @@ HANDLED_CHANGES = {
         ("link FlushFlag.NONE", "link FlushFlag.EARLY", "link FlushFlag.CANCEL"),
         "either flag now causes a plain flush, which suffices because each write of 0.7.0 is durable by itself",
     ),
+    "state IntactStore.former_wwid": "it was unused, and the step to format 11 deletes it",
     "state VolumeConfig.default_write_cache": "it came from the environment, and was never a key of a file",
 }
 """The declarations that no longer accept all data of the previous release, and the reason why that is safe."""

@@ -35,8 +35,6 @@ class IntactStore(Stored, frozen=True):
     """The store of a replica that has the undamaged data of ``wwid``."""
 
     wwid: str
-    former_wwid: str = ""
-    """Unused. A mark from 0.3.0 can still have it."""
 
 
 class Mark(Stored, frozen=True):
