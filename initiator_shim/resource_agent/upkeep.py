@@ -7,9 +7,9 @@ only part of the defender that waits for multipathd.
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from initiator_shim.resource_agent import attachment, journal, keys, ownership
+from initiator_shim.resource_agent import attachment, journal, stale_reservation
 from initiator_shim.resource_agent.linux import MultipathMap
-from initiator_shim.resource_agent.ownership import DiskError, DiskPath
+from initiator_shim.resource_agent.ownership import DiskError
 from initiator_shim.resource_agent.state import StateFile, Tenure
 from initiator_shim.resource_agent.volume import CANNOT_ATTACH, Volume
 
@@ -39,7 +39,7 @@ class _Problems:
 
 
 class Upkeep:
-    """The data volumes of one win of ``quorum``. ``initial`` are those of the start.
+    """The data volumes of one win of the quorum disk. ``initial`` are those of the start.
 
     ``list_volumes`` returns the group's present volumes by name, with None for one that is not attached. ``attach``
     attaches the volume of a name.
@@ -47,22 +47,19 @@ class Upkeep:
 
     def __init__(
         self,
-        quorum: DiskPath,
         initial: list[Volume],
         list_volumes: Callable[[], dict[str, Volume | None]],
         attach: Callable[[str], None],
         state: StateFile,
         tenure: Tenure,
     ) -> None:
-        self._quorum = quorum
         self._list_volumes = list_volumes
         self._attach = attach
         self._state = state
         self._tenure = tenure
         self._volumes = {volume.name: volume for volume in initial}
-        self._initial_maps = {volume.map for volume in initial}
         self._queueing_maps: set[MultipathMap] = set()
-        self._cleared_maps: set[MultipathMap] = set()
+        self._cleared_maps = {volume.map for volume in initial}
         self._scanned_maps: set[MultipathMap] = set()
         self._missing: list[str] = []
         """The volumes to attach. One whose map the administrator has removed since the win is not among them."""
@@ -84,7 +81,7 @@ class Upkeep:
         return bool(volumes) and all(volume.can_write(through_shim=through_shim) for volume in volumes)
 
     def follow_group(self) -> None:
-        """Find the volumes that have joined or left the group, and check their keys and paths. Raises NotOwner."""
+        """Find the volumes that have joined or left the group, and check their reservations and paths."""
         if not self._state.read().has_started:
             return
         self._group_problems.begin_round()
@@ -93,8 +90,10 @@ class Upkeep:
         with self._group_problems.reporting("cannot check the group's volumes"):
             self._update_volumes()
             has_array = True
-            self._check_keys()
             for volume in self.list_attached():
+                if volume.map not in self._cleared_maps:
+                    stale_reservation.clear(volume.find_shim_path())
+                    self._cleared_maps.add(volume.map)
                 volume.avoid_lost_site()
         self._has_array = has_array
 
@@ -148,16 +147,3 @@ class Upkeep:
                 self._state.save_map(volume.map)
                 journal.info(f"{volume.name}: has joined the group")
         self._volumes = volumes
-
-    def _check_keys(self) -> None:
-        """Clear the keys once both arrays fence. Raises NotOwner if another node has removed this one's before."""
-        if not ownership.do_arrays_fence(self._quorum):
-            self.can_write(through_shim=True)  # without a winner, a renewal can win the disk back without the keys
-            return
-        for volume in self.list_attached():
-            if volume.map in self._cleared_maps:
-                continue
-            # The upgrade's last handover leaves no winner, so only the keys show that another node has won meanwhile.
-            if volume.map not in self._initial_maps or volume.can_write(through_shim=True):
-                keys.clear(self._quorum, volume.find_shim_path())
-                self._cleared_maps.add(volume.map)

@@ -3,7 +3,7 @@
 import contextlib
 import struct
 
-from initiator_shim.resource_agent import journal, keys, ownership
+from initiator_shim.resource_agent import journal, ownership, stale_reservation
 from initiator_shim.resource_agent.linux import LinuxDisk, MultipathMap
 from initiator_shim.resource_agent.ownership import DataVolume, DiskError
 
@@ -31,10 +31,7 @@ class Volume:
 
     def acquire(self) -> None:
         """Make the volume writable after a win, without multipathd."""
-        if ownership.do_arrays_fence(self._quorum):
-            keys.clear(self._quorum, self.find_shim_path())
-        else:
-            keys.fence(self._quorum, self.find_shim_path(), self._omit_lost_site(self._list_other_paths()))
+        stale_reservation.clear(self.find_shim_path())
 
         # The map still prefers the former primary, whose site may be silent. multipathd reinstates a path that works.
         self.map.enable_queueing()

@@ -130,7 +130,7 @@ class GroupGrant(NamedTuple):
     """A host's right to the volumes that join a group of one site (``target.catalog.grants``).
 
     It is stored as a mapping with an impossible site and volume. It is therefore merged and revoked like any mapping,
-    also by release 0.6.0, and gives no access by itself.
+    and gives no access by itself.
     """
 
     site: str

@@ -86,7 +86,8 @@ PREFIXES = {
         "tests/campaigns/simulation/",
     ),
     Suite.UPGRADE: (
-        "tests/upgrade/test_agent_keys.py",
+        "tests/upgrade/test_earlier_cluster.py::test_agents_of_this_and_the_previous_release_fence_each_other",
+        "tests/upgrade/test_earlier_cluster.py::test_service_starts_on_either_node_and_fails_over[node2",
         "tests/upgrade/test_paced_renewal.py",
         "tests/upgrade/test_peer_version.py",
         "tests/upgrade/test_upgrade.py",

@@ -4,7 +4,6 @@ import socketserver
 import threading
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
-from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from socket import socket
@@ -48,14 +47,6 @@ def _get_lun(device: Path) -> int:
     return int(device.name.rpartition("-")[2])
 
 
-def _try_reconnect(session: Device) -> bool:
-    try:
-        session.reconnect()
-    except SessionError:  # the shim has yet to reach its array
-        return False
-    return True
-
-
 class FakeKernel:
     """The state of one node. Tests change its attributes, and the agents' module ``linux`` calls its methods."""
 
@@ -97,11 +88,6 @@ class FakeKernel:
                 self.sizes[devices.map] = self.sizes[disk.path]
                 self.in_map.add(disk)
         self._luns[lun] = devices.near
-
-    async def reconnect(self) -> None:
-        """Log in again on each path, as open-iscsi does after the restart of an array."""
-        for session in self._sessions.values():
-            await wait_until(partial(_try_reconnect, session), within=WAIT_SECONDS, what="a new login")
 
     async def run(self, action: str, module: str = AGENT, wrapper: Sequence[str] = ()) -> int:
         """Run an action as Pacemaker does, and return its exit status."""

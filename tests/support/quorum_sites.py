@@ -11,6 +11,7 @@ from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.options.secret import Secret
+from storage_model.options.token import ShimToken
 from target.testing.harness.arrays import Program, Shim
 from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSites
 
@@ -63,12 +64,18 @@ class QuorumSites:
         """Add a host near ``site``, and start its shim on a free port."""
         iqn = f"iqn.2026-11.org.example:{name}"
         added = json.loads(await self.run(f"host add {iqn} --near {site} {options} --json", site))
-        token = added["shim"]["token"]
+        return await self.start_shim(added["shim"]["token"], shim_options)
+
+    async def start_shim(self, token: str, shim_options: str = "") -> QuorumHost:
+        """Start the shim of the host that has ``token`` on a free port."""
+        settings = ShimToken.decode(token)
+        name = settings.host.rpartition(":")[2]
         shim = Shim(self.sites.directory, token, "--listen", "127.0.0.1:0", *shim_options.split(), name=f"shim-{name}")
         self._cleanup.push_async_callback(shim.stop)
         await shim.start()
-        chap = ChapCredentials(added["chap"]["user"], Secret(added["chap"]["secret"].encode()))
-        return QuorumHost(iqn, chap, token, shim, self._cleanup)
+        user, secret = settings.accounts[0]
+        chap = ChapCredentials(user, Secret(secret.encode()))
+        return QuorumHost(settings.host, chap, token, shim, self._cleanup)
 
 
 @asynccontextmanager

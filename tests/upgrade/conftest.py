@@ -18,12 +18,6 @@ def previous_code(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return export_release(PREVIOUS_RELEASE, tmp_path_factory.mktemp("previous"))
 
 
-@pytest.fixture(scope="session")
-def code_of_0_6(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The same for 0.6.0, the last release without the fence of a quorum disk's losers and the grants of groups."""
-    return export_release("0.6.0", tmp_path_factory.mktemp("0.6.0"))
-
-
 @pytest.fixture
 async def sites(tmp_path: Path) -> AsyncIterator[UpgradeSites]:
     async with installation_in(tmp_path) as installation:

@@ -865,7 +865,7 @@ async def upgrade_each_site(cluster: QuorumCluster, owner: Node, standby: Node) 
     await assert_fenced(cluster, standby)
 
     await cluster.follow("Upgrade each site", as_node1=owner)
-    assert "fenced with a reservation key" not in standby.journal, "the arrays of both releases fence"
+    assert "the arrays do not fence" not in standby.journal, "the arrays of both releases fence"
 
 
 @pytest.mark.usefixtures("require_root")
