@@ -53,10 +53,10 @@ END
     printf '%s\n' "$scratch"/pip-*.whl
 )
 
-# pairvol_fetch_python VERSION DIRECTORY: installs conda-forge's build in that new directory, or changes nothing.
+# pairvol_fetch_python VERSION DIRECTORY OLD_PYTHON...: installs conda-forge's build there, or changes nothing.
 pairvol_fetch_python() (
     advice="install Python $1, for example with uv python install $1, and set PYTHON=/path/to/it"
-    if ! old=$(pairvol_try_python 3.10 /usr/bin/python3 python3); then
+    if ! old=$(shift 2 && pairvol_try_python 3.10 "$@"); then
         pairvol_say "this machine lacks Python $1, and fetching it needs 3.10 or later; $advice"
         return 1
     fi

@@ -33,7 +33,8 @@ pairvol_base_python() {
     mkdir -p "$PAIRVOL_CACHE" && (
         exec 8<"$PAIRVOL_CACHE"
         if command -v flock >/dev/null; then flock 8; fi # stages start at the same time
-        [ -d "$PAIRVOL_CACHE/python$version" ] || pairvol_fetch_python "$version" "$PAIRVOL_CACHE/python$version"
+        [ -d "$PAIRVOL_CACHE/python$version" ] ||
+            pairvol_fetch_python "$version" "$PAIRVOL_CACHE/python$version" /usr/bin/python3 python3
     ) && pairvol_check_python "$PAIRVOL_CACHE/python$version/bin/python$version"
 }
 
@@ -78,7 +79,7 @@ pairvol_provide_conda_tool() {
     micromamba create -q -y -p "$prefix" -c conda-forge "$1=$2"
 }
 
-# pairvol_provide_bindings NAME...: builds the bindings nbd or ceph for the environment of pairvol_venv, if it lacks them.
+# pairvol_provide_bindings NAME...: gives the environment of pairvol_venv the bindings nbd or ceph.
 pairvol_provide_bindings() { "$PAIRVOL_PYTHON" -I "$PAIRVOL_ROOT/scripts/bindings" "$@"; }
 
 # Succeeds if the environment works and, if PYTHON is set, was created by that interpreter's installation.

@@ -7,11 +7,13 @@ python_of() {
 
 # list_bindings ENVIRONMENT: prints the bindings that its volumes may need, even if its Python no longer runs.
 list_bindings() (
-    case $(realpath -mq -- "$(python_of "$1")") in
-        /usr/bin/*) set -- "$1"/lib/*/site-packages /usr/lib/python3/dist-packages /usr/lib64/python3*/site-packages ;;
-        *) set -- "$1"/lib/*/site-packages ;;
-    esac
-    find "$@" -maxdepth 1 \( -name nbd.py -printf 'nbd\n' -o -name 'rbd.*.so' -printf 'ceph\n' \) 2>/dev/null | sort -u
+    [ -d "$1/lib" ] || return 0
+    # The distribution's bindings fit any Python of their version. An upgrade of the distribution changes both.
+    minor=$(find "$1/lib" -maxdepth 1 -name 'python3.*' -printf %f -quit) && minor=${minor#python3.}
+    case $(realpath -mq -- "$(python_of "$1")") in /usr/bin/*) minor='*' ;; esac
+    find "$1"/lib/*/site-packages /usr/lib/python3/dist-packages /usr/lib64/python3*/site-packages -maxdepth 1 \
+        \( -name "libnbdmod.cpython-3$minor-*" -printf 'nbd\n' -o -name "rbd.cpython-3$minor-*" -printf 'ceph\n' \) \
+        2>/dev/null | sort -u
 )
 
 # list_route PATH: prints each file and directory that decides where an absolute path leads.
@@ -26,19 +28,29 @@ list_route() (
     done
 )
 
-# find_exposed_part PYTHON GID: prints a part of an interpreter or its library that a user other than root can change,
+# list_writable GID ARGUMENT OF FIND...: prints the files that others than root and that group's members can write.
+list_writable() (
+    group=$1
+    shift
+    # The mode of a link has no meaning. With an ACL, which ls marks with a +, the group's bits are those of its users.
+    find "$@" \( ! -uid 0 -o ! -type l \( -perm -002 -o -perm -020 ! -gid 0 ! -gid "$group" \) \) -print
+    find "$@" ! -type l -perm -020 -exec ls -ld {} + | sed -n 's|^.\{10\}+ [^/]*||p'
+)
+
+# find_exposed_part PYTHON GID: prints a part of an interpreter or its libraries that a user other than root can change,
 # or nothing. It runs none of that code. The members of the group GID count as root.
 find_exposed_part() (
-    python=$1
-    library=$(dirname -- "$(dirname -- "$(realpath -- "$1")")")/lib
-    # In a sticky directory, only the owner of an entry can replace it. The mode of a link has no meaning.
-    set -- \( ! -uid 0 -o ! -type l ! -perm -1000 \( -perm -002 -o -perm -020 ! -gid 0 ! -gid "$2" \) \) -print -quit
+    program=$(realpath -- "$1")
+    library=$(dirname -- "$(dirname -- "$program")")/lib
+    case $program in */python3.[0-9]*) version=3.${program##*/python3.} ;; *) version='3.*' ;; esac
     {
-        { list_route "$python" && list_route "$library"; } | while IFS= read -r path; do
-            [ ! -e "$path" ] || find "$path" -maxdepth 0 "$@"
+        # In a sticky directory, only the owner of an entry can replace it.
+        { list_route "$1" && list_route "$library"; } | while IFS= read -r path; do
+            [ ! -e "$path" ] || list_writable "$2" "$path" -maxdepth 0 ! \( -uid 0 -type d -perm -1000 \)
         done
-        for path in "$library"/python3.* "$library"64/python3.* "$library"/libpython3*; do
-            [ ! -e "$path" ] || find -H "$path" "$@"
+        [ ! -e "$library" ] || list_writable "$2" -H "$library" -maxdepth 0
+        for path in "$library"/python$version "$library"64/python$version "$library"/lib*.so*; do
+            [ ! -e "$path" ] || list_writable "$2" -H "$path"
         done
     } | sed -n 1p
 )

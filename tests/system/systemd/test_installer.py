@@ -42,7 +42,7 @@ async def node(root, tmp_path_factory):
     ):
         (machine.root / "opt/previous").mkdir()
         export_release("0.7.0", machine.root / "opt/previous", (".",))
-        packages = "python3-libnbd nbdkit"
+        packages = "python3-libnbd nbdkit acl"
         machine.run(f"apt-get -qq update; apt-get -qq install --no-install-recommends {packages}", is_online=True)
         machine.run("/opt/previous/scripts/install", is_online=True)
 
@@ -119,8 +119,11 @@ def test_unreachable_index_changes_nothing(node):
         (f"chown {USER} /opt/other/bin/python3", "/opt/other/bin/python3"),
         ("chmod o+w /opt/other", "/opt/other"),
         (f"chgrp {USER} /opt/other/lib/python3.99/os.py; chmod -R g+w /opt/other", "/opt/other/lib/python3.99/os.py"),
+        ("chmod 1777 /opt/other/lib/python3.99", "/opt/other/lib/python3.99"),
+        (f"setfacl -m u:{USER}:rw /opt/other/lib/python3.99/os.py", "/opt/other/lib/python3.99/os.py"),
+        (f"install -o {USER} /dev/null /opt/other/lib/libssl.so.3", "/opt/other/lib/libssl.so.3"),
     ],
-    ids=["owner", "directory", "library"],
+    ids=["owner", "directory", "module", "sticky", "acl", "library"],
 )
 def test_python_that_another_user_can_change_is_refused_before_it_runs(node, exposure, exposed):
     node.write("/opt/other/bin/python3", "#!/bin/sh\ntouch /run/has-run\n", "755")
@@ -129,6 +132,13 @@ def test_python_that_another_user_can_change_is_refused_before_it_runs(node, exp
     result = node.attempt(f"PYTHON=/opt/link {INSTALL}")
     node.run("rm -r /opt/other; test ! -e /run/has-run")
     assert result.returncode == 2 and f"can write to {exposed}," in result.stderr
+
+
+def test_bindings_of_the_distribution_count_for_any_python_of_their_version(node):
+    node.run(f"mkdir -p /opt/copy/bin /opt/copy/lib/$(ls {PREVIOUS}/lib); ln -s /opt/python3 /opt/copy/bin/")
+    script = f". {SOURCE}/scripts/lib/installations.sh; list_bindings /opt/copy"
+    assert node.run(script) == "nbd"
+    assert node.run(f"mv /opt/copy/lib/* /opt/copy/lib/python3.9; {script}") == ""
 
 
 def test_killed_upgrade_leaves_the_previous_release_working(node):
@@ -155,6 +165,12 @@ def test_upgrade_fetches_a_python_builds_the_binding_and_keeps_the_running_code(
     assert node.run(f"readlink /proc/{node.show('pairvol', 'MainPID')}/exe") == f"{new}/python/bin/python3.14"
     with Device(node.url, HOST) as device:
         assert device.read(1, 1) == b"kept" * 128
+
+
+@pytest.mark.parametrize("python", ["python/bin/python3.14", "bin/python"])
+def test_python_of_an_installation_is_refused_because_it_would_be_deleted(node, python):
+    result = node.attempt(f"PYTHON={INSTALLATIONS}/current/{python} {INSTALL}")
+    assert result.returncode == 2 and "belongs to an installation that the next one deletes" in result.stderr
 
 
 def test_chosen_python_is_used_and_unused_installations_are_removed(node):
