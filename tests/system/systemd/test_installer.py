@@ -187,6 +187,14 @@ def test_next_run_keeps_that_python_and_stops_if_it_cannot_build_a_binding(node)
     assert f" with {CHOSEN} " in error and "cannot provide the binding nbd: gcc has failed:\nno space left" in error
 
 
+def test_uninstall_is_refused_while_an_array_runs_outside_the_services(node):
+    serve = f"/usr/local/bin/pairvol serve --volume 1M --portal 127.0.0.1:{free_port()}"
+    node.run(f"systemctl stop pairvol pairvol-shim; systemd-run --unit=own --property=Type=notify {serve}")
+    result = node.attempt(f"{INSTALL} --uninstall")
+    node.run("systemctl stop own; systemctl is-enabled pairvol; systemctl start pairvol pairvol-shim")
+    assert result.returncode == 2 and "a program of this installation is running" in result.stderr
+
+
 def test_python_that_services_cannot_read_is_refused(node):
     node.run("cp -a /opt/chosen /home/public")
     assert "a service cannot run the new installation" in refuse(node, "PYTHON=/home/public/bin/python3.14")
