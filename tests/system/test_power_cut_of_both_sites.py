@@ -70,6 +70,8 @@ async def test_host_continues_without_an_error_or_a_missing_block(tmp_path, linu
             urls = [f"iscsi://127.0.0.1:{portal.address[1]}/{portal.target_name}/0" for portal in portals]
             for url in urls:
                 host.allow(url)
+            # As after a host's setup script. Otherwise the write would fail if the arrays need over 5 s to return.
+            await run("printf 'defaults {\\n    no_path_retry queue\\n}\\n' >/etc/multipath.conf")
             disk = await asyncio.to_thread(host.attach, *urls)
 
             # The files exist already, and the journal commits rarely, so ext4 has no reason to send a flush.
@@ -82,6 +84,7 @@ async def test_host_continues_without_an_error_or_a_missing_block(tmp_path, linu
                 machine.site.process.send_signal(signal.SIGSTOP)
             for machine in machines:
                 await machine.cut_power()
+            await run("until dmesg | grep -q 'session recovery timed out'; do sleep 0.5; done")
             for machine in machines:
                 machine.boot()
                 await machine.site.start()
