@@ -123,7 +123,7 @@ class ControlSession:
         while True:
             if self._session is not None:
                 # Without the shield, cancelling this task would cancel the session's own future.
-                error = await asyncio.shield(self._session.ended)
+                error = await asyncio.shield(self._session.ended)  # noqa: TID251 - it has no exception
                 self._session = None
                 self._ready.clear()
                 text = "control session with %s at %s lost: %s; reconnecting"

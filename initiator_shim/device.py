@@ -326,7 +326,8 @@ class Device(DiskCommands):
         command = self.submit(cdb, read=read, write=write, timeout=timeout, **fields)
         reply = asyncio.wrap_future(command)
         try:
-            return await asyncio.shield(reply)
+            await asyncio.wait([reply])  # a cancellation must not reach the reply before the abort
+            return reply.result()
         except asyncio.CancelledError:
             reply.add_done_callback(lambda _: reply.cancelled() or reply.exception())  # or asyncio would log it
             await asyncio.to_thread(command.cancel)

@@ -34,6 +34,7 @@ from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.replica import Replica, announce_wwid
 from target.replication.replica.throttle import Throttle
 from target.runtime.pacer import Pacer
+from target.runtime.shielding import shield
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, Offline
 from target.snapshots.array_snapshots import ArraySnapshots
@@ -50,7 +51,7 @@ async def _wait_shielded[T](task: asyncio.Task[T], seconds: float) -> T:
 
     ``asyncio.wait_for`` is unsuitable: it needs a current task, and a command starts without one.
     """
-    shielded = asyncio.shield(task)
+    shielded = shield(task)
     try:
         if not shielded.done():
             await asyncio.wait([shielded], timeout=seconds)

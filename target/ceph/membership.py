@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from target.ceph.rbd_image import RbdImage
 from target.ceph.record import GatewayHeartbeat, GatewayRecord
+from target.runtime.shielding import shield
 
 log = logging.getLogger("pairvol.array")
 
@@ -148,7 +149,7 @@ class Membership:
         """
         while True:
             version, effects = await self._pending_effects.get()
-            await asyncio.shield(effects)
+            await shield(effects)
             self._applied_version = version
             self._wakeup.set()
 

@@ -20,6 +20,7 @@ from storage_model.volume import MediumFailure, VolumeError
 from target.ceph.connection import CephConnection, ImageName, ImageUnusable, name_record_object
 from target.ceph.record import GatewayHeartbeat, GatewayRecord
 from target.migrations.ceph_record import convert_heartbeat
+from target.runtime.shielding import shield
 from target.runtime.worker_threads import WorkerThreads
 from target.volumes.network_volume import DoneCallback, ServerLost
 from target.volumes.system_modules import NATIVE_CALLBACK_SOURCES
@@ -153,7 +154,7 @@ class RbdImage(CephConnection):
             closer = WorkerThreads(1, "close")  # a daemon thread, so that a hung close cannot block process exit
             self._closing = closer.run(close)
             self._closing.add_done_callback(lambda _: closer.shut_down())
-        await asyncio.shield(self._closing)
+        await shield(self._closing)
 
     def submit(self, command: str, first: int | bytes, second: int, done: DoneCallback) -> None:
         """Start asynchronous I/O by calling the librbd method ``command``, such as ``aio_read``.
@@ -258,7 +259,7 @@ class RbdImage(CephConnection):
         """Wait for a round trip to the monitors. Concurrent and abandoned calls share one thread."""
         if self._monitor_probe is None or self._monitor_probe.done():
             self._monitor_probe = self._call(self._monitor_threads, self._cluster.wait_for_latest_osdmap)
-        await asyncio.shield(self._monitor_probe)
+        await shield(self._monitor_probe)
 
     def create_snapshot(self, name: str) -> asyncio.Future[None]:
         """Create a snapshot. Call this only with the image's lock, because librbd would otherwise take that."""

@@ -22,6 +22,7 @@ from storage_model.snapshot import RESYNC_IMAGE_NAME, SnapshotKind, SnapshotReco
 from storage_model.volume import Buffer, Extent, InStandby, InTransition, MediumFailure, VolumeError, Writes
 from target.ceph.connection import ImageUnusable
 from target.ceph.rbd_volume import RbdVolume
+from target.runtime.shielding import shield
 from target.snapshots.interfaces import Invalidate, ReadFromPeer, SideFileStore, SnapshotLost, read_from_nowhere
 from target.snapshots.overlay import Overlays
 from target.snapshots.write_back import write_back
@@ -156,7 +157,7 @@ class RbdSnapshots:
         creation = self._volume.call_with_lock(lambda image: image.create_snapshot(name))
         task = self._creations[number] = asyncio.create_task(creation)
         try:
-            await self._limit(asyncio.shield(task), CREATE_TIMEOUT_SECONDS)
+            await self._limit(shield(task), CREATE_TIMEOUT_SECONDS)
         except InStandby:
             raise InStandby(f"{self._volume.name}: another gateway has taken over; repeat the command there") from None
         self._valid.add(number)
@@ -206,7 +207,7 @@ class RbdSnapshots:
 
         if name not in self._removals:
             self._removals[name] = asyncio.create_task(remove())
-        await self._limit(asyncio.shield(self._removals[name]), REQUEST_TIMEOUT_SECONDS * len(self._removals))
+        await self._limit(shield(self._removals[name]), REQUEST_TIMEOUT_SECONDS * len(self._removals))
 
     async def invalidate(self, number: int, reason: str) -> None:
         if number in self._valid:

@@ -10,6 +10,7 @@ from typing import Any, override
 from storage_model.errors import UserError
 from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent, InTransition, SpaceExhausted, VolumeError
 from target.ceph.rbd_image import RbdImage
+from target.runtime.shielding import shield
 from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS, DoneCallback, NetworkVolume, build_extents
 
 _OFFSET_BYTES = 8
@@ -157,7 +158,7 @@ class RbdVolume(NetworkVolume):
         if size_bytes > self.backing_bytes:
             resizing = asyncio.ensure_future(self.call_with_lock(lambda image: image.resize(size_bytes)))
             try:
-                await asyncio.wait_for(asyncio.shield(resizing), REQUEST_TIMEOUT_SECONDS)  # a late resize is harmless
+                await asyncio.wait_for(shield(resizing), REQUEST_TIMEOUT_SECONDS)  # a late resize is harmless
             except TimeoutError:
                 raise UserError(f"{self.name}: no response from Ceph", fix="check ceph status") from None
             except VolumeError as error:

@@ -3,6 +3,8 @@
 import asyncio
 from collections.abc import Callable
 
+from target.runtime.shielding import shield
+
 PING_TIMEOUT_SECONDS = 2.0
 
 
@@ -47,7 +49,7 @@ class SessionPing:
         """Send a NOP-In with ``send``, and wait for the reply itself. Return False if the connection ends first."""
         reply = self._reply = self._reply or asyncio.get_running_loop().create_future()
         send()
-        return await asyncio.shield(reply)
+        return await shield(reply)
 
     def end(self, *, is_answered: bool = False) -> None:
         """Wake the callers, because the reply has arrived or the connection has ended."""

@@ -7,7 +7,7 @@ crash; the array must continue or end the restore of each snapshot that is still
 """
 
 import logging
-from asyncio import CancelledError, Lock, Task, create_task, current_task, gather, shield
+from asyncio import CancelledError, Lock, Task, create_task, current_task, gather
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, suppress
@@ -26,6 +26,7 @@ from storage_model.snapshot import (
 )
 from storage_model.volume import VolumeError
 from target.runtime.background_tasks import BackgroundTasks, gather_all
+from target.runtime.shielding import shield
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.change_tracker import FullComparison
 from target.snapshots.interfaces import SideFileStore, SnapshotCatalog, VolumeSnapshots, assume_alive

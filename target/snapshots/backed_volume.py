@@ -7,7 +7,7 @@ The map is a file of its own, so that the flattened store is an ordinary one. Th
 fast path.
 """
 
-from asyncio import create_task, gather, shield
+from asyncio import create_task, gather
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Protocol, override
@@ -17,6 +17,7 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.snapshot import BATCH_REGIONS, MAX_SCAN_REGIONS
 from storage_model.volume import Buffer, Extent, FileRange, MediumFailure, NotReady, Writes
 from target.runtime.background_tasks import RunningTasks
+from target.runtime.shielding import shield
 from target.snapshots.copy_on_write import CopyOnWrite
 from target.snapshots.interfaces import SideFileStore
 from target.snapshots.side_file import count_regions

@@ -50,7 +50,7 @@ COROUTINE_STDLIB = PURE_STDLIB | {"logging"}
 COROUTINE_ASYNCIO = frozenset(
     """ALL_COMPLETED Barrier BoundedSemaphore CancelledError Condition Event FIRST_COMPLETED FIRST_EXCEPTION Future
     InvalidStateError Lock LifoQueue PriorityQueue Queue QueueEmpty QueueFull QueueShutDown Semaphore Task TaskGroup
-    create_task current_task gather shield wait""".split()
+    create_task current_task ensure_future gather wait""".split()
 )
 PURE_THIRD_PARTY = frozenset({"construct", "crc32c", "msgspec", "pyscsi", "webencodings"})
 IMPURE_THIRD_PARTY = ("pyscsi.pyiscsi", "pyscsi.pyscsi.scsi_device")

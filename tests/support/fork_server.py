@@ -22,6 +22,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from target.runtime.shielding import shield
 from target.testing.harness.processes import ROOT, ProcessFailed, die_with_parent
 
 _LOADED_ON_DEMAND = (
@@ -129,7 +130,7 @@ class _ForkedProcess(asyncio.subprocess.Process):
         return self._status
 
     async def wait(self) -> int:
-        return await asyncio.shield(self._exited)
+        return await shield(self._exited)
 
     async def communicate(self, input: object = None) -> tuple[bytes, bytes]:
         output, errors, _ = await asyncio.gather(self._output.reader.read(), self._errors.reader.read(), self.wait())

@@ -9,6 +9,7 @@ from storage_model.volume import MediumFailure
 from target.backup.data_path.copier import Copier, select_all
 from target.backup.data_path.images import VaultImage, VolumeImage
 from target.backup.model.protocol import RecoveryPoint, VaultAccess
+from target.runtime.shielding import shield
 from target.snapshots.side_file import locate_run
 from target.snapshots.write_back import measure_changes
 
@@ -83,7 +84,7 @@ class RestoredImage(_DamagedImage):
             # If the caller is cancelled, the write continues, and stays in `running` so that it can be awaited.
             task = asyncio.create_task(super().write(regions, data))
             writes.running.add(task)
-            await asyncio.shield(task)
+            await shield(task)
             writes.running.remove(task)
             writes.written_bytes += len(regions) * REGION_BYTES
 

@@ -17,6 +17,7 @@ from target.array.array import Array
 from target.array.served_volume import ServedVolume
 from target.backup.model.lineage import IntactStore, Mark
 from target.backup.model.protocol import MAX_LACKING, Provenance, Sender
+from target.runtime.shielding import shield
 from target.snapshots.change_tracker import FullComparison
 from target.state.site_files import SiteFiles
 
@@ -58,7 +59,7 @@ class Marks:
     async def flush(self) -> None:
         """Wait until all marks are durable, or that has failed."""
         if self._writer is not None:
-            await asyncio.shield(self._writer)
+            await shield(self._writer)
 
     async def _write(self) -> None:
         written = None

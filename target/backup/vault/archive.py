@@ -10,7 +10,7 @@ and removes the tombstone. It can be repeated, so it completes after a crash.
 
 import logging
 import re
-from asyncio import Lock, Task, create_task, shield
+from asyncio import Lock, Task, create_task
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from typing import Any
@@ -33,6 +33,7 @@ from target.backup.vault.packs import LOST, NodeCache, OpenPack, Packs, Referenc
 from target.backup.vault.region_tree import RegionTrees
 from target.backup.vault.stored_point import StoredPoint, parse_file_name
 from target.runtime.background_tasks import RunningTasks
+from target.runtime.shielding import shield
 
 log = logging.getLogger("pairvol.backup")
 

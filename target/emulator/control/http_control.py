@@ -4,7 +4,6 @@ It rejects requests from web pages. Without a token, it listens only on a loopba
 only root and its own user there.
 """
 
-import asyncio
 import json
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -39,6 +38,7 @@ from target.emulator.faults.syntax import parse_faults, parse_seconds
 from target.iscsi.access import admits_everybody
 from target.iscsi.request_history import RequestRecord
 from target.network.web_runner import WebRunner
+from target.runtime.shielding import shield
 
 type Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 _LUN = r"/luns/{lun:\d{1,5}}"
@@ -134,7 +134,7 @@ async def _check_and_explain(request: web.Request, handler: Handler) -> web.Stre
         if request.method != "POST":
             return await handler(request)
         await request.read()
-        return await asyncio.shield(handler(request))  # a client that disconnects must not leave half of a restart
+        return await shield(handler(request))  # a client that disconnects must not leave half of a restart
     except UserError as error:
         raise web.HTTPBadRequest(text=f"{error}\n") from None
     except VolumeError as error:
@@ -291,7 +291,7 @@ class ArrayResources:
         return {"lun": lun, "wwid": find_unit(self._testbed.array, lun).identity.linux_wwid, "urls": urls}
 
     async def _remove_volume(self, request: web.Request) -> web.Response:
-        await asyncio.shield(self._testbed.volumes.remove_volume(int(request.match_info["lun"])))
+        await shield(self._testbed.volumes.remove_volume(int(request.match_info["lun"])))
         return web.Response(status=204)
 
     async def _get_alua_of_lun(self, request: web.Request) -> web.Response:
@@ -356,7 +356,7 @@ class ArrayResources:
         return web.Response(status=204)
 
     async def _delete_snapshot(self, request: web.Request) -> web.Response:
-        await asyncio.shield(self._testbed.delete_snapshot(int(request.match_info["id"])))
+        await shield(self._testbed.delete_snapshot(int(request.match_info["id"])))
         return web.Response(status=204)
 
     def _find_lun(self, request: web.Request) -> int | None:

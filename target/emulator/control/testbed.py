@@ -31,6 +31,7 @@ from target.emulator.hooks import EmulatorFaultHooks, EmulatorPortalHooks
 from target.iscsi.request_history import RequestHistory
 from target.iscsi.trace_output import Trace
 from target.iscsi.transport import PortalConnection
+from target.runtime.shielding import shield
 from target.snapshots.rollback import SnapshotRollback
 
 if TYPE_CHECKING:
@@ -302,7 +303,7 @@ class Testbed:
     async def wait_state_lost(self) -> None:
         """Wait until the latest outage has discarded the volatile state."""
         if self._power_loss is not None:
-            await asyncio.shield(self._power_loss)
+            await shield(self._power_loss)
 
     def _power_on(self) -> None:
         self._is_powered = True

@@ -21,6 +21,7 @@ from storage_model.formats import Stored
 from storage_model.process.locations import SECRETS_DIRECTORY
 from target.api.protocol import JsonObject
 from target.array.reload import Reloader
+from target.runtime.shielding import shield
 
 log = logging.getLogger("pairvol.management")
 
@@ -124,7 +125,7 @@ class Intents:
                 self._stored = intents
                 self._has_work.set()
 
-        await asyncio.shield(save())  # a cancelled command must not leave a stored intent that is not in effect
+        await shield(save())  # a cancelled command must not leave a stored intent that is not in effect
 
 
 def _load(reloader: Reloader) -> dict[str, StoredIntent]:

@@ -24,6 +24,7 @@ from target.catalog.versions import CatalogVersion
 from target.configuration.derivation import check_catalog
 from target.replication.link.interface import LinkDown
 from target.replication.link.rpc import RpcConnection
+from target.runtime.shielding import shield
 from target.state.site_files import SiteFiles
 
 log = logging.getLogger("pairvol.catalog")
@@ -185,4 +186,4 @@ class SharedCatalog:
                 self._array.remote.catalog = self.version.catalog
             self.has_news.set()
 
-        await asyncio.shield(save())  # a cancelled command must not leave a stored version that is not in effect
+        await shield(save())  # a cancelled command must not leave a stored version that is not in effect

@@ -28,6 +28,7 @@ from target.management.reconcile.intents import Intents, StoredIntent
 from target.management.reconcile.shared_catalog import CATALOG, SharedCatalog
 from target.replication.link.rpc import MAX_RUNNING_CALLS, RpcConnection
 from target.runtime.background_tasks import RunningTasks
+from target.runtime.shielding import shield
 
 if TYPE_CHECKING:
     from target.management.execution.scheduler import Scheduler
@@ -327,7 +328,7 @@ class ManagementService:
             lock = self._peer_locks[lock_id] = _PeerLock()
             job = Job(make_printable(str(message.get("command"))), origin)
             _ = self._spawn(self._hold_lock(connection, lock_id, lock, job))
-            await asyncio.shield(lock.granted)
+            await shield(lock.granted)
             return {}
 
         if method == UNLOCK:

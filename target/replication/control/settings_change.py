@@ -21,7 +21,7 @@ resolves the epoch, and does not keep either group from connecting.
 """
 
 import logging
-from asyncio import Task, create_task, shield
+from asyncio import Task, create_task
 from collections.abc import Awaitable, Callable
 
 from storage_model.options.write_cache import CacheSetting
@@ -32,6 +32,7 @@ from storage_model.pair.timeouts import COMMIT_TIMEOUT_SECONDS
 from storage_model.volume import VolumeError
 from target.replication.control.group import PairGroup
 from target.replication.control.pair import Pair
+from target.runtime.shielding import shield
 
 log = logging.getLogger("pairvol.pair")
 

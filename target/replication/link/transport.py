@@ -56,6 +56,7 @@ from target.runtime.background_tasks import RunningTasks
 from target.runtime.eager import EagerFuture
 from target.runtime.inflight_limit import InflightLimit
 from target.runtime.io_counters import OperationCounters
+from target.runtime.shielding import shield
 
 log = logging.getLogger("pairvol.link")
 
@@ -461,7 +462,7 @@ class LinkTransport:
                 async with asyncio.timeout(LINK_CONNECT_TIMEOUT_SECONDS):
                     _, connection = await self._connect(peer)
                 connected_at = time.monotonic()
-                was_established = await asyncio.shield(connection.closed)  # shielded: it must outlive a cancelled _dial
+                was_established = await shield(connection.closed)  # shielded: it must outlive a cancelled _dial
                 if was_established:
                     was_stable = time.monotonic() - connected_at >= LINK_STABLE_SECONDS
                     short_lived = 0 if was_stable else short_lived + 1
@@ -509,7 +510,7 @@ class LinkTransport:
                 _, connection = await self._connect(peer, is_probe=True)
         except (OSError, TimeoutError) as error:
             return f"{format_address(peer)} cannot be reached: {describe_network_error(error, self.sites)}"
-        return "" if await asyncio.shield(connection.closed) else connection.close_reason
+        return "" if await shield(connection.closed) else connection.close_reason
 
     async def _connect(
         self, peer: tuple[str, int], *, is_probe: bool = False

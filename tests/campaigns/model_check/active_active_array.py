@@ -6,7 +6,7 @@ clock, which separate events advance.
 """
 
 import itertools
-from asyncio import Future, Task, shield
+from asyncio import Future, Task
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
@@ -29,6 +29,7 @@ from target.replication.link.heartbeat import Heartbeat
 from target.replication.replica import failover_state, local_disk
 from target.replication.witness import registers
 from target.replication.witness.store import GuardedResult
+from target.runtime.shielding import shield
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.campaigns.model_check.array_machine import ActiveActiveView, ArrayMachine, DiskImage, Output, View
 from tests.campaigns.model_check.array_ports import (

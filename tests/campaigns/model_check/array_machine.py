@@ -38,6 +38,7 @@ from target.replication.replica.replica import ReplicaUnit
 from target.replication.replica.throttle import Throttle
 from target.replication.resync.resync_queue import ResyncQueue
 from target.runtime.pacer import Pacer
+from target.runtime.shielding import shield
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.task import ScsiTask, TaskOutcome
@@ -565,10 +566,10 @@ class ArrayMachine:
     async def save_pairs(self, records: Mapping[str, PairRecord]) -> None:
         """Implement ``RecordStore``. Writes are serialized, and finish even if the caller is cancelled."""
         while self.pending_save is not None:
-            await asyncio.shield(self.pending_save[1])
+            await shield(self.pending_save[1])
         future = self.loop.create_future()
         self.pending_save = dict(records), future
-        await asyncio.shield(future)
+        await shield(future)
 
     def check_save(self) -> None:
         """Raise VolumeError if a write to the state directory fails now."""
@@ -600,7 +601,7 @@ class ArrayMachine:
 
     async def _receive(self, frame: Frame) -> None:
         while self.handshake is not None:
-            await asyncio.shield(self.handshake)
+            await shield(self.handshake)
         member = next((each for each in self.members.values() if ldev(each.unit.lun, self.site) == frame.pair), None)
         if member is None:  # as in ``Peer``: an active/active pair may not have finished its handshake yet
             self.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.NO_SUCH_PAIR))

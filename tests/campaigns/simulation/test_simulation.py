@@ -55,6 +55,10 @@ def test_proposal_of_an_ended_connection_does_not_overtake_the_next_status() -> 
     assert not run_seed(428).violations
 
 
+def test_refusal_of_an_aborted_pair_change_is_no_unhandled_exception() -> None:
+    assert not run_seed(1490573612).violations
+
+
 def test_seeds_cover_each_fault_schedule_and_option() -> None:
     drawn = [draw_features(seed) for seed in range(200)]
     active_active = [features for features in drawn if features.is_active_active]

@@ -7,6 +7,7 @@ from copy import copy
 from random import Random
 
 from target.replication.witness.store import GuardedResult, NoWitness, StoreUnreachable
+from target.runtime.shielding import shield
 from tests.campaigns.simulation.journal import Journal
 from tests.campaigns.simulation.network import Network
 
@@ -144,7 +145,7 @@ class SimulatedStore(NoWitness):
             self._batches[guard, expected] = keys, asyncio.create_task(self._create_all(keys, guard, expected))
         keys, transaction = self._batches[guard, expected]
         keys.setdefault(key, value)
-        if (data := await asyncio.shield(transaction)) is None:
+        if (data := await shield(transaction)) is None:
             raise StoreUnreachable("no answer")
         return GuardedResult(data.get(guard), data.get(key))
 

@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from target.runtime.shielding import shield
 from target.testing.harness.processes import ROOT, ChildProcess, ProcessFailed
 from target.testing.harness.waiting import wait_until
 from tests.system.linux.guest_files import GuestFiles, run_tool
@@ -74,7 +75,7 @@ class Step:
         """Wait for the script to exit with status 0, and return its log. Raises StepFailed."""
         try:
             async with asyncio.timeout(within):
-                status = await asyncio.shield(self._status)
+                status = await shield(self._status)
         except TimeoutError:
             await self._give_up()
             raise StepFailed(self._report(f"did not end within {within:g} s")) from None
@@ -101,7 +102,7 @@ class Step:
         with contextlib.suppress(StepFailed, TimeoutError):
             await self.guest.send("kill", str(self.number))
             async with asyncio.timeout(_POWER_OFF_SECONDS):
-                await asyncio.shield(self._status)
+                await shield(self._status)
 
     def _report(self, what: str) -> str:
         tail = "\n".join(f"    {line}" for line in self.text.splitlines()[-_LOG_TAIL_LINES:])
@@ -188,7 +189,7 @@ class Guest:
         with contextlib.suppress(Exception):
             await self.send("off")
             async with asyncio.timeout(_POWER_OFF_SECONDS):
-                await asyncio.shield(self._reader)
+                await shield(self._reader)
             await wait_until(lambda: not self._process.running, within=_POWER_OFF_SECONDS)
         await self.kill()
 
