@@ -9,7 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-import rattler  # type: ignore[import-not-found]
+import rattler  # type: ignore[import-not-found]  # bootstrap.sh installs it only for this run
 
 
 async def fetch(version: str, directory: Path, scratch: Path) -> None:
