@@ -1,6 +1,8 @@
 """The file system of a primary is shut down and mounted again without a reboot, which drops its cache."""
 
 import subprocess
+from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
@@ -26,9 +28,20 @@ async def log_in(site):
     return session
 
 
-def remount(directory):
-    device = subprocess.check_output(["findmnt", "-no", "SOURCE", directory], text=True).strip()
+@contextmanager
+def losing_the_cache(directory):
+    """Lose all writes of the block, and mount the file system again.
+
+    The disk is set back, because any program of this machine may call sync(2), which would save the cache.
+    """
+    device = Path(subprocess.check_output(["findmnt", "-no", "SOURCE", directory], text=True).strip())
+    subprocess.run(["sync", "--file-system", directory], check=True)
+    content = device.read_bytes()
+    yield
+
+    shut_down_file_system(directory)
     subprocess.run(["umount", directory], check=True)
+    device.write_bytes(content)
     subprocess.run(["mount", device, directory], check=True)
 
 
@@ -43,13 +56,12 @@ async def test_remounted_primary_gets_its_cached_writes_back_from_the_secondary(
             assert result.status == 0, result.error
         await wait_for_health(berlin, is_healthy)
         session = await log_in(berlin)
-        for data in (b"o" * len(DATA), DATA):  # the first write to a region may be flushed with the array's records
-            assert (await session.execute(0, write_cdb(0, BLOCKS), data)).status == ScsiStatus.GOOD
+        assert (await session.execute(0, write_cdb(0, BLOCKS), b"o" * len(DATA))).status == ScsiStatus.GOOD
 
-        await berlin.kill()
-        session.close()
-        shut_down_file_system(disk)
-        remount(disk)
+        with losing_the_cache(disk):
+            assert (await session.execute(0, write_cdb(0, BLOCKS), DATA)).status == ScsiStatus.GOOD
+            await berlin.kill()
+            session.close()
         assert not file.read_bytes().startswith(DATA)
 
         if is_offline_at_first:  # the clean stop erases the evidence of the kill, except in the pair record
