@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from storage_model.errors import CheckCondition
 from target.api.array_report import FaultReport
+from target.emulator import storage_network
 from target.emulator.checks.results import CheckResults
 from target.emulator.checks.scsi import FindDisk
 from target.emulator.faults.injector import FaultInjector
@@ -93,6 +94,9 @@ class EmulatorPortalHooks(PortalHooks):
         self, connection: Connection, driver: ConnectionDriver, clock: Callable[[], float]
     ) -> RequestFaults:
         return RequestFaults(self._faults, connection, driver, clock)
+
+    def locate_portal(self, initiator_name: str, address: str, reached_at: str | None) -> str:
+        return storage_network.locate_portal(initiator_name, address, reached_at)
 
     def create_observer(self, portal_group_tag: int) -> TrafficObserver | None:
         if self._checks is None:

@@ -6,6 +6,7 @@ is empty, and writes :meth:`Connection.data_to_send` to the socket.
 """
 
 from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
+from dataclasses import replace
 from enum import Enum, IntEnum, auto
 from functools import partial
 from typing import Any, Final
@@ -112,7 +113,7 @@ class Connection:
     ``local_address`` is the ``host:port`` to which the initiator connected. ``peer_host`` is the initiator's address
     without a port, matched against the ``access`` rules. ``now`` is monotonic time in seconds. All connections of a
     portal share ``buffer_usage``. With ``can_zero_copy``, :meth:`data_to_send` may return file ranges as well as
-    buffers.
+    buffers. ``locate_portal`` is that of ``PortalHooks``.
     """
 
     def __init__(
@@ -127,7 +128,9 @@ class Connection:
         peer_user: int | None = None,
         buffer_usage: BufferUsage | None = None,
         can_zero_copy: bool = False,
+        locate_portal: Callable[[str, str, str], str] = lambda initiator_name, address, reached_at: address,
     ) -> None:
+        self._locate_portal = locate_portal
         self.phase = Phase.LOGIN
         self._target = target
         self._limits = limits or Limits()
@@ -471,8 +474,11 @@ class Connection:
         discovery = self._login.is_discovery
         nexus = self._login.nexus
         visible = self._login.is_target_visible
+        locate = partial(self._locate_portal, self._login.initiator_name)
+        portals = tuple((locate(address, self._local_address), tag) for address, tag in self._target.portals)
+        target = replace(self._target, portals=portals)
         self._login.close()
-        self._text = TextPhase(self._target, self._local_address, parameters, discovery, self._limits, visible)
+        self._text = TextPhase(target, self._local_address, parameters, discovery, self._limits, visible)
 
         if nexus is not None:  # a discovery session has no nexus, and no SCSI commands
             self._tasks = OutstandingCommands(

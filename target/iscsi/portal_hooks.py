@@ -44,6 +44,10 @@ class PortalHooks:
         """Return the filter of a new connection. ``clock`` returns the monotonic time."""
         return None
 
+    def locate_portal(self, initiator_name: str, address: str, reached_at: str | None) -> str:
+        """Return the portal ``address`` as the initiator sees it. A discovery has ``reached_at`` a local address."""
+        return address
+
     def create_observer(self, portal_group_tag: int) -> TrafficObserver | None:
         """Return the observer of a new traced connection."""
         return None

@@ -141,6 +141,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         self._socket: TransportSocket = transport.get_extra_info("socket")
         self._descriptor = self._socket.fileno()
 
+        hooks = self._portal.hooks
         self._connection = Connection(
             target,
             local_address=self.local_address,
@@ -151,9 +152,8 @@ class PortalConnection(asyncio.BufferedProtocol):
             peer_user=None if access.rules else find_tcp_user(transport),  # an array with a rule keeps one
             buffer_usage=self._portal.buffer_usage,
             can_zero_copy=True,
+            locate_portal=hooks.locate_portal,
         )
-
-        hooks = self._portal.hooks
         self._connection.request_filter = hooks.create_request_filter(self._connection, self, self._loop.time)
         self._set_timer()
 

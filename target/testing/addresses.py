@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from storage_model.options.address import Address
+from target.emulator.storage_network import aliasing
 
 _fixtures: dict[Address, object] = {}
 
@@ -13,7 +14,8 @@ def publishing(address: Address, fixture: object) -> Iterator[None]:
     """Name ``address`` as one of ``fixture`` during the block."""
     _fixtures[address] = fixture
     try:
-        yield
+        with aliasing(address):
+            yield
     finally:
         _fixtures.pop(address, None)
 

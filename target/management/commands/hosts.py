@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from ipaddress import ip_network
 
 from storage_model.disk_identity import MIGRATED_PREFIX
@@ -35,6 +36,7 @@ from target.api.commands.hosts import (
     HostShim,
     HostVolume,
     ListedHost,
+    Portal,
     SiteHosts,
     expand_short_name,
 )
@@ -127,7 +129,9 @@ async def inspect_site(context: Context, request: _HostRequest) -> _SiteFacts:
         for volume in known
     )
 
-    paths = HostPaths(context.site, config.iqn, list_portals(context.array), volumes, request.name in sessions)
+    locate = partial(context.array.portal.hooks.locate_portal, request.name, reached_at=None)
+    portals = tuple(Portal(locate(each.address), each.tag) for each in list_portals(context.array))
+    paths = HostPaths(context.site, config.iqn, portals, volumes, request.name in sessions)
     portal_name = _find_portal_name(context, paths)
 
     # Another user's session with the volumes in memory must not earn a rule for the private ones.
