@@ -6,11 +6,13 @@ that it has touched, including its page cache. The exit status is 1 if a goal is
 
 import argparse
 import compileall
+import math
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from statistics import mean, median
 
@@ -22,9 +24,9 @@ type _Setup = Callable[[], AbstractContextManager[Sequence[LinuxHost]]]
 
 
 @contextmanager
-def _host_with_disk() -> Iterator[Sequence[LinuxHost]]:
+def _host_with_disk(kernel: str = "user-mode") -> Iterator[Sequence[LinuxHost]]:
     with start_array() as array, LinuxNetwork() as network:
-        host = network.add_host()
+        host = network.add_host(kernel=kernel)
         host.attach(array.url)
         yield [host]
 
@@ -39,14 +41,21 @@ def _cluster() -> Iterator[Sequence[LinuxHost]]:
         yield cluster.nodes
 
 
-_SETUPS: dict[str, tuple[_Setup, float]] = {"host": (_host_with_disk, 5.0), "cluster": (_cluster, 30.0)}
+_SETUPS: dict[str, tuple[_Setup, float]] = {
+    "host": (_host_with_disk, 5.0),
+    "cluster": (_cluster, 30.0),
+    "qemu": (partial(_host_with_disk, "debian"), math.inf),
+}
 """Each setup, with its goal in seconds."""
 
 
 def _measure_memory(host: LinuxHost) -> int:
     """Return the bytes of the host's RAM that are allocated, plus the kernel process's own anonymous memory."""
     process = Path("/proc", str(host.prepare().pid))
-    ram = max(file.stat().st_blocks * 512 for file in process.glob("fd/*") if "(deleted)" in str(file.readlink()))
+    ram = 0
+    for file in process.glob("fd/*"):
+        with suppress(FileNotFoundError):  # the kernel opens and closes others all the time
+            ram = max(ram, file.stat().st_blocks * 512 * ("(deleted)" in str(file.readlink())))
     status = dict(line.split(":") for line in (process / "status").read_text().splitlines())
     return ram + int(status["RssAnon"].split()[0]) * 1024
 

@@ -14,7 +14,7 @@ from target.emulator.control.testbed import Testbed
 from target.events.history import get_current_site, make_event
 from target.events.summary import summarize
 from target.runtime.output.times import TimeForm, format_time
-from target.testing.linux.journal import HOST_JOURNAL, list_host_lines
+from target.testing.linux.journal import HOST_JOURNAL, SYSTEM_JOURNAL, list_host_lines
 from target.testing.report_lines import Line, shorten
 
 if TYPE_CHECKING:
@@ -109,7 +109,9 @@ class Report(logging.Handler):
 
         sent = [request for request in list(JOURNAL) if self._is_of_test(request.time)]
         lines = list(list_request_lines(sent, self._testbeds))
-        lines += list_host_lines([entry for entry in list(HOST_JOURNAL) if self._is_of_test(entry.time)])
+        lines += list_host_lines(
+            [each for each in (*HOST_JOURNAL.copy(), *SYSTEM_JOURNAL.copy()) if self._is_of_test(each.time)]
+        )
         violations = list(list_violation_lines(self._testbeds))
 
         # Some violations are found only when an array stops.

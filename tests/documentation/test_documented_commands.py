@@ -36,7 +36,7 @@ NOT_RUN = {
     "README.md": 2,
     "target/docs/automation.md": 1,
     "target/docs/health.md": 3,
-    "target/docs/linux-hosts.md": 4,
+    "target/docs/linux-hosts.md": 5,
     "target/docs/multipath.md": 6,
     "target/docs/quorum-disk.md": 5,
     "target/docs/volumes.md": 3,

@@ -61,6 +61,7 @@ PREFIXES = {
     ),
     Suite.HOSTS: (
         "tests/system/linux/test_aborted_commands.py",
+        "tests/system/linux/test_kernels.py",
         "tests/system/linux/test_initiator.py::test_discovery",
         "tests/system/linux/test_initiator.py::test_login[mutual CHAP",
         "tests/system/linux/test_initiator.py::test_persistent_reservations",

@@ -2,11 +2,12 @@
 
 import argparse
 
+from storage_model.errors import UserError
 from target.command_line.command import LocalCommand
 
 _DESCRIPTION = """\
-Download, verify and install the Debian system of the fixtures linux_host and linux_cluster, and print its versions.
-This needs no root. The first test would do the same, so use this command to give the download its own step in CI."""
+Download, verify and install the Debian system of the fixtures linux_host and linux_cluster, boot it once, and
+print its versions. This needs no root. A test would download it too, so use this to give that its own step in CI."""
 _EPILOG = """\
 The cache is pairvol/linux-host in $XDG_CACHE_HOME or ~/.cache. Each set of packages has its own layer there, so repeat
 the command for each set that the tests use.
@@ -25,12 +26,23 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--package", nargs="+", action="extend", default=[], metavar="NAME[=VERSION]", help="add Debian packages"
     )
+    parser.add_argument("--kernel", metavar="debian|PATH", help="add QEMU, and boot this kernel")
 
 
 def _fetch(args: argparse.Namespace) -> int:
-    from target.testing.linux.fetch import CLUSTER_PACKAGES, fetch_guest  # --help imports this module
+    # --help imports this module.
+    from target.testing.linux.fetch import CLUSTER_PACKAGES
+    from target.testing.linux.fetch_kernel import USER_MODE
+    from target.testing.linux.network import LinuxNetwork
 
-    print(fetch_guest([*args.package, *(CLUSTER_PACKAGES if args.cluster else ())]).summary)
+    packages = [*args.package, *(CLUSTER_PACKAGES if args.cluster else ())]
+    with LinuxNetwork() as network:
+        host = network.add_host(packages=packages, kernel=args.kernel or USER_MODE)
+        try:
+            host.prepare()
+        except TimeoutError as error:
+            raise UserError.of(error) from None
+    print(host.versions)
     return 0
 
 

@@ -110,6 +110,13 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     linux.add_argument(
         "--package", action="append", metavar="NAME", help="with --linux: add a Debian package to the host; repeatable"
     )
+    linux.add_argument(
+        "--kernel", metavar="debian|PATH", help="with --linux: boot this kernel under QEMU, and not User-Mode Linux"
+    )
+    linux.add_argument("--memory", metavar="SIZE", help="with --linux: the host's memory (default: 512MiB)")
+    linux.add_argument(
+        "--share", action="append", metavar="DIR", help="with --linux: keep what the host writes there; repeatable"
+    )
 
     checks = parser.add_argument_group("initiator checks")
     checks.add_argument(
@@ -139,8 +146,9 @@ def _run(options: argparse.Namespace) -> int:
         raise UserError("--witness needs two sites, between which it decides", fix="add --two-sites")
     if options.fence and not options.quorum:
         raise UserError("--fence applies only to the group of a quorum disk", fix="give --two-sites --quorum")
-    if options.package and not options.linux:
-        raise UserError("--package applies only to a Linux host", fix="add --linux")
+    for name in "package", "kernel", "memory", "share":
+        if getattr(options, name) and not options.linux:
+            raise UserError(f"--{name} applies only to a Linux host", fix="add --linux")
 
     options.fault_control = options.fault_control or _ANY_PORT
     if not (options.config or options.two_sites):
@@ -160,7 +168,13 @@ def _choose_child(options: argparse.Namespace) -> _Child | LinuxCommand:
         return _Child()
     from target.cli.linux_command import LinuxCommand  # imported lazily, so that other commands start faster
 
-    return LinuxCommand(options.package or (), _is_in_foreground)
+    return LinuxCommand(
+        options.package or (),
+        _is_in_foreground,
+        kernel=options.kernel,
+        memory=options.memory,
+        shared=options.share or (),
+    )
 
 
 async def _serve_command(options: argparse.Namespace, child: _Child | LinuxCommand, command: Sequence[str]) -> int:

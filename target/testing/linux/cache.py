@@ -4,7 +4,7 @@ import fcntl
 import hashlib
 import os
 import shutil
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
 from storage_model.errors import UserError
@@ -25,6 +25,14 @@ def name_entry(parent: Path, kind: str, inputs: Iterable[object]) -> Path:
     """Return the path of the entry that is built from ``inputs``."""
     digest = hashlib.sha256("\n".join(map(str, inputs)).encode()).hexdigest()
     return parent / f"{kind}-{digest[:12]}"
+
+
+def read_versions(entry: Path) -> dict[str, str]:
+    return dict(line.split() for line in (entry / "versions").read_text().splitlines())
+
+
+def write_versions(entry: Path, versions: Mapping[str, str]) -> None:
+    (entry / "versions").write_text("".join(f"{name} {version}\n" for name, version in versions.items()))
 
 
 def build_once(cache: Path, entry: Path, build: Callable[[Path], None], progress: Progress) -> Path:

@@ -1,4 +1,4 @@
-"""The cluster of ``target/docs/pacemaker.md`` on two Linux hosts, with two sites and a witness. [IO]
+"""The cluster of ``target/docs/pacemaker.md`` on Linux hosts, with two sites and a witness. [IO]
 
 The nodes run the page's commands, and all timeouts keep their defaults. Only the order differs, to save time: the sites
 start while the nodes boot, and Pacemaker elects its DC while the nodes attach their disks.
@@ -11,6 +11,8 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
+from itertools import cycle
 from pathlib import Path
 from textwrap import dedent
 from typing import Literal, Protocol
@@ -21,15 +23,17 @@ from target.api.commands.status import HEALTH, HealthRequest
 from target.api.health_report import Level
 from target.testing.linux.cluster_files import DATA_DEVICE, GROUP, format_corosync_conf, format_resources
 from target.testing.linux.cluster_sites import ActiveActiveSites, QuorumSites
+from target.testing.linux.commands import CommandLine, StrPath
 from target.testing.linux.fetch import CLUSTER_PACKAGES
-from target.testing.linux.host import RUN_SECONDS, SYSTEM_PATH, CommandLine, LinuxHost
+from target.testing.linux.fetch_kernel import USER_MODE, KernelName
+from target.testing.linux.host import RUN_SECONDS, SYSTEM_PATH, LinuxHost
 from target.testing.linux.network import DEFAULT_MEMORY, LinuxNetwork
 from target.testing.sites import ActiveActivePair, ArrayPair
 
 log = logging.getLogger("pairvol.faults")
 
 
-NODE_NAMES = ("node1", "node2")
+_MAX_NODES = 16
 _DATA_SIZE = "1G"
 _SETUP_SECONDS = 300.0
 """The time limit of a long step of the setup. Several clusters may share one processor."""
@@ -40,8 +44,6 @@ _SHORTEN_FIRST_ELECTION = """
     crm_attribute --name dc-deadtime --update 1s
     chown hacluster:haclient $CIB_file*
 """
-_ARE_BOTH_ONLINE = f"crm_mon -1 | tee /dev/stderr | grep -q 'Online:.*{' '.join(NODE_NAMES)}'"
-_ARE_BOTH_MEMBERS = "corosync-quorumtool -s | tee /dev/stderr | grep -q '^Nodes: *2'"
 _ARE_PATHS_UP = """
     [ "$(grep -hx LOGGED_IN /sys/class/iscsi_session/*/state | wc -l)" = 2 ] || { iscsiadm -m session -P 1; exit 1; }
     if dmsetup status --target multipath | grep -E ':[0-9]+ F '; then exit 1; fi"""
@@ -62,13 +64,14 @@ class ClusterFailed(PairvolError):
 
 
 class LinuxCluster:
-    """Two ``nodes`` with Pacemaker, one at each of the two ``sites``. Raises UserError or ClusterFailed.
+    """The ``nodes`` of a Pacemaker cluster, at two ``sites``. Raises UserError or ClusterFailed.
 
     The nodes are hosts of ``network``, and the sites keep their files in ``directory``.
 
     - ``files``: the path at which the owner mounts ``/dev/pairvol/data``. Without it, that volume stays empty.
     - ``volumes``: the sizes of further volumes by name, or another size for ``data``.
-    - ``packages`` and ``memory``: as for :meth:`LinuxNetwork.add_host`.
+    - ``nodes``: their number. Those with an odd number are at site ``a``, and the others at ``b``.
+    - ``packages``, ``memory``, ``kernel`` and ``shared``: as for :meth:`LinuxNetwork.add_host`.
     - ``stop_after="corosync"``: for the test's own fencing. The volumes are active/active, there is no quorum disk, and
       Pacemaker waits for :meth:`start_pacemaker`.
     """
@@ -80,24 +83,31 @@ class LinuxCluster:
         *,
         files: str | None = None,
         volumes: Mapping[str, str] | None = None,
+        nodes: int = 2,
         packages: Sequence[str] = (),
         memory: str = DEFAULT_MEMORY,
+        kernel: KernelName = USER_MODE,
+        shared: Sequence[StrPath] | StrPath = (),
         stop_after: Literal["corosync"] | None = None,
     ) -> None:
-        _check_arguments(files, stop_after)
-        if any(host.name in NODE_NAMES for host in network.hosts):
+        _check_arguments(files, nodes, stop_after)
+        names = [f"node{number}" for number in range(1, nodes + 1)]
+        if any(host.name in names for host in network.hosts):
             fix = "build one cluster per test, or take a second one from module_linux_cluster"
-            raise UserError(f"a cluster needs the host names {' and '.join(NODE_NAMES)}, but one is taken", fix=fix)
+            raise UserError(f"a cluster needs the host names {' and '.join(names)}, but one is taken", fix=fix)
         self.network = network
         """The network of the nodes, to which a test can add clients."""
         self._has_quorum_disk = stop_after is None
         self._has_pacemaker = False
+        self._are_online = f"crm_mon -1 | tee /dev/stderr | grep -qE 'Online: \\[( node[0-9]+){{{nodes}}} ]'"
+        self._are_members = f"corosync-quorumtool -s | tee /dev/stderr | grep -qx 'Nodes: *{nodes}'"
         packages = (*CLUSTER_PACKAGES, *([packages] if isinstance(packages, str) else packages))
         sizes = {"data": _DATA_SIZE, **(volumes or {})}
 
         with ExitStack() as stack:
-            self.nodes = tuple(network.add_host(name, packages=packages, memory=memory) for name in NODE_NAMES)
-            """The hosts ``node1`` at site ``a``, and ``node2`` at site ``b``. Each has its ``site``."""
+            add_host = partial(network.add_host, packages=packages, memory=memory, kernel=kernel, shared=shared)
+            self.nodes = tuple(map(add_host, names))
+            """The hosts ``node1`` at site ``a``, ``node2`` at site ``b``, and so on. Each has its ``site``."""
             stack.callback(self._for_each_node, LinuxHost.power_off)
             services = self._submit(self._start_services)
 
@@ -105,7 +115,8 @@ class LinuxCluster:
                 kind = QuorumSites if self._has_quorum_disk else ActiveActiveSites
                 self.sites: ArrayPair | ActiveActivePair = stack.enter_context(closing(kind(directory, sizes)))
                 """The two sites, with their link and their witness."""
-            self.nodes[0].site, self.nodes[1].site = self.sites.a, self.sites.b
+            for node, site in zip(self.nodes, cycle((self.sites.a, self.sites.b))):
+                node.site = site
             stack.callback(self._for_each_node, LinuxHost.power_off)  # also before the sites stop
 
             self._set_up(services, None if files is None else str(files))
@@ -119,7 +130,7 @@ class LinuxCluster:
     def owner(self) -> LinuxHost:
         """The node that owns the quorum disk. Raises UserError if there is none.
 
-        A node that is lost remains the owner until the other one has won.
+        A node that is lost remains the owner until another one has won.
         """
         if not isinstance(self.sites, ArrayPair):
             raise UserError("a cluster that stops after Corosync has no quorum disk, and no owner", fix="use its nodes")
@@ -131,13 +142,14 @@ class LinuxCluster:
 
     @property
     def standby(self) -> LinuxHost:
-        """The node that is not the :attr:`owner`. Raises UserError if there is no owner."""
-        return self.nodes[1 - self.nodes.index(self.owner)]
+        """The first node at the site without the :attr:`owner`. Raises UserError if there is no owner."""
+        site = self.owner.site
+        return next(node for node in self.nodes if node.site is not site)
 
     def run(
         self, command: CommandLine, *, input: str | bytes = b"", timeout: float = RUN_SECONDS
     ) -> list[subprocess.CompletedProcess[str]]:
-        """Run a command on both nodes at once, as :meth:`LinuxHost.run` does, and return their results."""
+        """Run a command on all nodes at once, as :meth:`LinuxHost.run` does, and return their results."""
         return self._for_each_node(lambda node: node.run(command, input=input, timeout=timeout))
 
     def configure(self, statements: str, timeout: float = RUN_SECONDS) -> None:
@@ -154,7 +166,7 @@ class LinuxCluster:
         _wait_for_resources(node, timeout)
 
     def start_pacemaker(self) -> None:
-        """Start Pacemaker in a cluster that has stopped after Corosync, and wait until both nodes are online.
+        """Start Pacemaker in a cluster that has stopped after Corosync, and wait until all nodes are online.
 
         Does nothing if it has been started before. Raises ClusterFailed.
         """
@@ -179,19 +191,21 @@ class LinuxCluster:
 
         for node in self.nodes:
             node.thaw()
-        if isinstance(self.sites, ArrayPair) and self.sites.owner is not None and self.standby.is_running:
+        if isinstance(self.sites, ArrayPair) and self.sites.owner is not None:
             # If the heartbeat returned earlier, Pacemaker would find the group on both nodes, and restart it.
             with _step("wait until a former owner has stopped its resources"):
-                self.standby.wait_until(_HAS_NO_RESOURCE, timeout)
+                for node in self.nodes:
+                    if node is not self.owner and node.is_running:
+                        node.wait_until(_HAS_NO_RESOURCE, timeout)
         for node in self.nodes:
             node.restore()
             node.power_on()
 
         with _step("wait for the nodes' paths and membership"):
-            self._for_each_node(lambda node: node.wait_until(f"{_ARE_PATHS_UP}; {_ARE_BOTH_MEMBERS}", timeout))
+            self._for_each_node(lambda node: node.wait_until(f"{_ARE_PATHS_UP}; {self._are_members}", timeout))
         if self._has_pacemaker:
             with _step("wait for Pacemaker"):
-                self._for_each_node(lambda node: node.wait_until(_ARE_BOTH_ONLINE, timeout))
+                self._for_each_node(lambda node: node.wait_until(self._are_online, timeout))
             with _step("clear Pacemaker's failures"):
                 self.nodes[0].wait_until(_CLEAN_UP, timeout)
         self._wait_for_sites(timeout)
@@ -212,8 +226,8 @@ class LinuxCluster:
         corosync_conf = format_corosync_conf(addresses, has_quorum_disk=self._has_quorum_disk)
         with _step(f"boot {node.name}"):
             node.run("cat >/etc/corosync/corosync.conf", input=corosync_conf)
-        with _step(f"start Corosync, open-iscsi and multipathd on {node.name}"):
-            _enable_units(node, "corosync", "iscsid", "open-iscsi", "multipathd")
+        with _step(f"start Corosync and open-iscsi on {node.name}"):
+            _enable_units(node, "corosync", "iscsid", "open-iscsi")
         if self._has_quorum_disk:
             _start_pacemaker(node)
 
@@ -238,12 +252,12 @@ class LinuxCluster:
             _wait_for_resources(self.nodes[0], _SETUP_SECONDS)
         else:
             with _step("form Corosync's membership"):
-                self._for_each_node(lambda node: node.wait_until(_ARE_BOTH_MEMBERS))
+                self._for_each_node(lambda node: node.wait_until(self._are_members))
         self._wait_for_sites(RUN_SECONDS)
 
     def _wait_for_first_election(self) -> None:
         with _step("elect Pacemaker's DC"):
-            self.nodes[0].wait_until(_ARE_BOTH_ONLINE, _SETUP_SECONDS)
+            self.nodes[0].wait_until(self._are_online, _SETUP_SECONDS)
             self.nodes[0].run("crm_attribute --name dc-deadtime --delete")
         self._has_pacemaker = True
 
@@ -268,13 +282,18 @@ class LinuxClusterFactory(Protocol):
         *,
         files: str | None = ...,
         volumes: Mapping[str, str] | None = ...,
+        nodes: int = ...,
         packages: Sequence[str] = ...,
         memory: str = ...,
+        kernel: KernelName = ...,
+        shared: Sequence[StrPath] | StrPath = ...,
         stop_after: Literal["corosync"] | None = ...,
     ) -> LinuxCluster: ...
 
 
-def _check_arguments(files: str | None, stop_after: str | None) -> None:
+def _check_arguments(files: str | None, nodes: int, stop_after: str | None) -> None:
+    if not isinstance(nodes, int) or not 2 <= nodes <= _MAX_NODES:
+        raise UserError(f"nodes={nodes!r}: a cluster has 2 to {_MAX_NODES} nodes")
     if stop_after not in (None, "corosync"):
         raise UserError(f"stop_after={stop_after!r} is unknown", fix='give "corosync", or omit it')
     if files is not None and stop_after is not None:

@@ -10,13 +10,14 @@ DATA_DEVICE = "/dev/pairvol/data"
 def format_corosync_conf(addresses: Mapping[str, str], *, has_quorum_disk: bool) -> str:
     """Return ``corosync.conf`` for the nodes with these names and addresses.
 
-    Without a quorum disk, it has the changes that the page requires for STONITH.
+    Without a quorum disk, it has the changes that the page requires for STONITH. Two settings are only for two nodes.
     """
     lines = ["totem {", "  version: 2", f"  cluster_name: {GROUP}"]
-    lines += ["  consensus: 300", "}"] if has_quorum_disk else ["}"]
+    is_pair = len(addresses) == 2
+    lines += ["  consensus: 300", "}"] if has_quorum_disk and is_pair else ["}"]
 
     lines += ["quorum {", "  provider: corosync_votequorum"]
-    lines += ["}"] if has_quorum_disk else ["  two_node: 1", "}"]
+    lines += ["  two_node: 1", "}"] if is_pair and not has_quorum_disk else ["}"]
 
     lines += ["nodelist {"]
     for number, (name, address) in enumerate(addresses.items(), 1):

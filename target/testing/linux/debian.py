@@ -7,14 +7,20 @@ settings it keeps those for the network, such as a proxy.
 import os
 import re
 import shutil
+import tempfile
+import weakref
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from target.testing.linux.cache import GuestUnavailable, Progress
-from target.testing.linux.tools import ToolFailed, count_lines, run_tool
+from target.testing.linux.tools import ToolFailed, count_lines, hide_accounts, run_tool
 
 MIRROR_VARIABLE = "PAIRVOL_DEBIAN_MIRROR"
 KEYRING_VARIABLE = "PAIRVOL_DEBIAN_KEYRING"
+STABLE_SUITE = "trixie"
+TESTED_ON = "2027-01-09"
+"""The day on which the release check has last booted Debian testing, which changes without notice."""
+DRIFT_FIX = f"if a change in Debian testing is the cause, set {MIRROR_VARIABLE} to Debian's snapshot of {TESTED_ON}"
 _KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 _CLEARED_SETTINGS = ("APT::Update", "APT::Architectures", "APT::Default-Release", "APT::Get", "DPkg", "AptCli")
 """The machine's hooks, which need root, and its choices of packages, which may also turn verification off."""
@@ -33,14 +39,17 @@ class Apt:
         for name in ("lists/partial", "archives/partial", "empty", "keys"):
             (directory / name).mkdir(parents=True, exist_ok=True)
 
+        # A mirror's URL may have a password. The file that lists it, and apt's index, stay out of the cache.
+        private = Path(tempfile.mkdtemp(prefix="pairvol-apt-"))
+        weakref.finalize(self, shutil.rmtree, private, ignore_errors=True)
         settings: dict[str, object] = {
             "Dir::State::lists": directory / "lists",
             "Dir::State::status": os.devnull,
             "Dir::State::extended_states": directory / "extended_states",
             "Dir::Cache": directory,
             "Dir::Cache::archives": directory / "archives",
-            "Dir::Cache::pkgcache": directory / "pkgcache.bin",
-            "Dir::Cache::srcpkgcache": directory / "srcpkgcache.bin",
+            "Dir::Cache::pkgcache": private / "pkgcache.bin",
+            "Dir::Cache::srcpkgcache": "",
             "Dir::Log": directory,
             "Debug::NoLocking": True,  # the cache has its own lock
             "APT::Architecture": "amd64",
@@ -54,10 +63,10 @@ class Apt:
         }
         if source is not None:
             line, keyring = source
-            (directory / "sources.list").write_text(f"{line}\n")
+            (private / "sources.list").write_text(f"{line}\n")
             shutil.copyfile(keyring, directory / "keys/debian.gpg")  # the option signed-by cannot have a space
             settings |= {
-                "Dir::Etc::sourcelist": directory / "sources.list",
+                "Dir::Etc::sourcelist": private / "sources.list",
                 "Dir::Etc::sourceparts": directory / "empty",
                 "Dir::Etc::trusted": directory / "empty/none",
                 "Dir::Etc::trustedparts": directory / "keys",
@@ -120,6 +129,11 @@ def extract(packages: Sequence[Path], tree: Path) -> None:
         run_tool(["dpkg-deb", "--extract", package, tree])
 
 
+def name_mirror() -> str:
+    """Return the mirror that the user has chosen, without its account, for the key of a cache entry."""
+    return hide_accounts(os.environ.get(MIRROR_VARIABLE, ""))
+
+
 def open_suite(suite: str, directory: Path, progress: Progress) -> Apt:
     """Return an Apt with current lists of a Debian suite, which it keeps in ``directory``. Raises GuestUnavailable."""
     mirror, keyring = find_archive(directory / "machine", progress)
@@ -155,7 +169,9 @@ def find_archive(directory: Path, progress: Progress) -> tuple[str, Path]:
     mirror = os.environ.get(MIRROR_VARIABLE) or _find_debian_source(["apt-get"])
     keyring = Path(os.environ.get(KEYRING_VARIABLE) or _KEYRING).absolute()
     if mirror and not re.fullmatch(r"[a-z+]+:\S+", mirror):
-        raise GuestUnavailable(f"{MIRROR_VARIABLE} is not a URL: {mirror}", fix="correct it, or unset it")
+        raise GuestUnavailable(
+            f"{MIRROR_VARIABLE} is not a URL: {hide_accounts(mirror)}", fix="correct it, or unset it"
+        )
     if os.environ.get(KEYRING_VARIABLE) and not keyring.is_file():
         raise GuestUnavailable(f"{KEYRING_VARIABLE}: {keyring} is not a file", fix="correct it, or unset it")
     if mirror and keyring.is_file():

@@ -3,7 +3,7 @@
 dpkg installs the packages inside the guest's own kernel, where it is root, so that their scripts create users and
 settings as on any Debian machine. The cache has these entries:
 
-    kernel-KEY/                   User-Mode Linux and slirp4netns, with their libraries
+    kernel-KEY/                   User-Mode Linux, slirp4netns and virtiofsd, with their libraries
     SUITE-KEY/                    the base system: its image, and dpkg's status file
     SUITE-KEY/layer-KEY/          further packages, on top of the parent directory's
 
@@ -22,10 +22,21 @@ from functools import partial
 from pathlib import Path
 
 from storage_model.quoting import quote
+from storage_model.shell import format_command
 from target.testing.linux import contain
-from target.testing.linux.cache import GuestUnavailable, Progress, build_once, cache_directory, name_entry
-from target.testing.linux.debian import MIRROR_VARIABLE, extract, open_suite
+from target.testing.linux.cache import (
+    GuestUnavailable,
+    Progress,
+    build_once,
+    cache_directory,
+    name_entry,
+    read_versions,
+    write_versions,
+)
+from target.testing.linux.debian import DRIFT_FIX, STABLE_SUITE, extract, name_mirror, open_suite
+from target.testing.linux.fetch_kernel import USER_MODE_PACKAGE, get_user_mode_kernel
 from target.testing.linux.guest import DISK, LIBRARIES, LOADER, Guest, load_program
+from target.testing.linux.limits import check_landlock, is_executable
 from target.testing.linux.tools import ToolFailed, count_lines, run_tool
 
 SUITE_VARIABLE = "PAIRVOL_DEBIAN_SUITE"
@@ -33,8 +44,9 @@ CLUSTER_PACKAGES = (
     *("corosync", "pacemaker", "pacemaker-cli-utils", "crmsh", "resource-agents", "psmisc"),
     *("fence-agents-mpath", "fence-agents-scsi"),
 )
-_STABLE_SUITE, _STABLE_GLIBC = "trixie", (2, 41)
-_KERNEL_SUITE, _KERNEL_PACKAGE = "testing", "user-mode-linux"
+_STABLE_GLIBC = (2, 41)
+_KERNEL_SUITE = "testing"
+_PROGRAMS = ("slirp4netns", "virtiofsd", "patchelf")
 _BOOTSTRAP_PACKAGES = ("?essential", "mawk", "mount", "e2fsprogs")
 """These are extracted on the machine, and then install the base system."""
 _BASE_PACKAGES = (
@@ -63,34 +75,38 @@ def fetch_guest(packages: Iterable[str] = (), progress: Progress = print_progres
     Only the parts that the cache lacks are downloaded. A cached part is never updated.
     """
     wanted = _check_packages(packages)
-    kernel = next((word for word in wanted if word.startswith(f"{_KERNEL_PACKAGE}=")), _KERNEL_PACKAGE)
+    kernel = next((word for word in wanted if word.startswith(f"{USER_MODE_PACKAGE}=")), USER_MODE_PACKAGE)
     wanted -= {kernel}
-    cache, suite, mirror = cache_directory(), _choose_suite(), os.environ.get(MIRROR_VARIABLE, "")
-    guest = replace(fetch_kernel(kernel, progress), suite=suite)
+    cache, suite = cache_directory(), _choose_suite()
+    guest = Guest(_fetch_programs(kernel, progress), suite, (), {})
 
     # Tests that add different packages to a cluster share the cluster's layer.
     shared = set(CLUSTER_PACKAGES) if wanted.issuperset(CLUSTER_PACKAGES) else set()
-    recipe = (mirror, _FIRST_PROCESS, Path(__file__).with_name(_INSTALL_SCRIPT).read_text())
+    recipe = (name_mirror(), _FIRST_PROCESS, Path(__file__).with_name(_INSTALL_SCRIPT).read_text())
     entry = cache
     for layer in filter(None, (_BASE_PACKAGES, sorted(shared), sorted(wanted - shared))):
         entry = name_entry(entry, "layer" if guest.images else suite, (*recipe, *layer))
         build_once(cache, entry, partial(_build_image, guest, layer, progress), progress)
         guest = replace(
-            guest, images=(*guest.images, entry / DISK), versions={**guest.versions, **_read_versions(entry)}
+            guest, images=(*guest.images, entry / DISK), versions={**guest.versions, **read_versions(entry)}
         )
     return replace(guest, packages=tuple(sorted(word.partition("=")[0] for word in wanted)))
 
 
-def fetch_kernel(package: str = _KERNEL_PACKAGE, progress: Progress = print_progress) -> Guest:
-    """Return a guest that has no images yet. ``package`` may have a version. Raises GuestUnavailable."""
+def _fetch_programs(package: str, progress: Progress) -> Path:
+    """Return the tree with User-Mode Linux, whose ``package`` may have a version. Raises UserError."""
     if (sys.platform, platform.machine()) != ("linux", "x86_64"):
         problem = f"a Linux host needs Linux on x86-64, but this machine has {sys.platform} on {platform.machine()}"
         raise GuestUnavailable(problem, fix="run these tests on such a machine")
 
-    cache, mirror = cache_directory(), os.environ.get(MIRROR_VARIABLE, "")
-    entry = name_entry(cache, "kernel", (cache, mirror, package))  # the kernel's file names its loader in the cache
-    build_once(cache, entry, partial(_build_programs, package, entry, progress), progress)
-    return Guest(entry, _KERNEL_SUITE, (), _read_versions(entry))
+    check_landlock()
+    cache = cache_directory()
+    if not is_executable(cache):
+        fix = "set XDG_CACHE_HOME to a directory on another file system"
+        raise GuestUnavailable(f"the guest's kernel cannot run from {cache}, which is mounted noexec", fix=fix)
+
+    entry = name_entry(cache, "kernel", (cache, name_mirror(), package, *_PROGRAMS))  # the kernel names its loader
+    return build_once(cache, entry, partial(_build_programs, package, entry, progress), progress)
 
 
 def _check_packages(packages: Iterable[str]) -> set[str]:
@@ -112,27 +128,19 @@ def _choose_suite() -> str:
             raise GuestUnavailable(f"{SUITE_VARIABLE}: {quote(suite)} is not a suite", fix="use trixie or testing")
         return suite
     glibc = tuple(map(int, re.findall(r"\d+", platform.libc_ver()[1])[:2]))
-    return _STABLE_SUITE if glibc <= _STABLE_GLIBC else "testing"
-
-
-def _read_versions(entry: Path) -> dict[str, str]:
-    return dict(line.split() for line in (entry / "versions").read_text().splitlines())
-
-
-def _write_versions(entry: Path, versions: dict[str, str]) -> None:
-    (entry / "versions").write_text("".join(f"{name} {version}\n" for name, version in versions.items()))
+    return STABLE_SUITE if glibc <= _STABLE_GLIBC else "testing"
 
 
 def _build_programs(kernel: str, entry: Path, progress: Progress, tree: Path) -> None:
-    """Extract the kernel and slirp4netns into ``tree``, which will become ``entry``."""
+    """Extract the kernel and the programs into ``tree``, which will become ``entry``."""
     apt = open_suite(_KERNEL_SUITE, cache_directory() / "apt", progress)
-    version = {_KERNEL_PACKAGE: apt.resolve([kernel])[_KERNEL_PACKAGE]}  # its dependencies are for other uses
-    apt.unpack(version | apt.resolve(["slirp4netns", "patchelf"]), tree, progress)
-    _write_versions(tree, version)
+    version = {USER_MODE_PACKAGE: apt.resolve([kernel])[USER_MODE_PACKAGE]}  # its dependencies are for other uses
+    apt.unpack(version | apt.resolve(_PROGRAMS), tree, progress)
+    write_versions(tree, version)
 
     # The kernel executes itself again, so it cannot be an argument of the loader.
     own_libraries = ("--set-interpreter", entry / LOADER, "--set-rpath", entry / LIBRARIES)
-    run_tool([*load_program(tree, "patchelf"), *own_libraries, tree / "usr/bin/linux.uml"])
+    run_tool([*load_program(tree, "usr/bin/patchelf"), *own_libraries, tree / "usr/bin/linux.uml"])
 
 
 def _build_image(lower: Guest, packages: Sequence[str], progress: Progress, entry: Path) -> None:
@@ -151,10 +159,11 @@ def _build_image(lower: Guest, packages: Sequence[str], progress: Progress, entr
     on_line = count_lines(("Unpacking ", "Setting up "), 2 * len(files) + 1, what, progress)
     _install(lower, work, [file.name for file in files.values()], on_line)
 
+    os.truncate(work / DISK, int((work / "size").read_text()))  # an archiver would fill the holes
     (work / DISK).chmod(0o444)
     for name in (DISK, "status"):
         (work / name).rename(entry / name)
-    _write_versions(entry, versions)
+    write_versions(entry, versions)
     shutil.rmtree(work)
 
 
@@ -169,10 +178,11 @@ def _extract_bootstrap(packages: Sequence[Path], tree: Path) -> None:
 
 def _install(lower: Guest, work: Path, files: Sequence[str], on_line: Callable[[str], None]) -> None:
     """Boot ``lower`` in ``work`` with install.sh. Raises GuestUnavailable."""
-    command = lower.prepare_script(work, _INSTALL_SCRIPT, {}, files)
-    command += ["mem=1G", "con=null", "con0=null,fd:1", "ssl=null"]
+    kernel = get_user_mode_kernel(lower)
+    lower.write_boot_files(work, _INSTALL_SCRIPT, {"MODULES": kernel.modules}, format_command("set -- {}", list(files)))
+    command = [*kernel.build_basic_command(lower.disks, 1 << 30), "con=null", "con0=null,fd:1", "ssl=null"]
     processor = secrets.choice(list(os.sched_getaffinity(0)))  # the kernel is much faster if it stays on one
-    command = contain.build_command(command, processor, [str(work)] if contain.has_landlock() else [])
+    command = contain.build_command(command, processor, [str(work)] if check_landlock() else [])
 
     try:
         # The kernel keeps its memory in a file in TMPDIR. The default, /dev/shm, is too small in a container.
@@ -187,8 +197,8 @@ def _install(lower: Guest, work: Path, files: Sequence[str], on_line: Callable[[
 
     log = cache_directory() / "install.log"
     log.write_text(console)
-    problem, fix = "cannot install the guest's packages", f"see {log}, and check the free space there"
+    problem, fix = "cannot install the guest's packages", f"see {log}, and check the free space there; {DRIFT_FIX}"
     if _STARTED not in console:
         problem, fix = "User-Mode Linux does not run on this machine", f"allow ptrace or seccomp filters; see {log}"
-    cause = ToolFailed(lower.kernel.name, console.partition("\nCPU: ")[0])  # without the stack of a panic
+    cause = ToolFailed(kernel.executable.name, console.partition("\nCPU: ")[0])  # without the stack of a panic
     raise GuestUnavailable(f"{problem}: {cause.problem}", fix=fix)

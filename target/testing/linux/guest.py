@@ -1,11 +1,15 @@
-"""The kernel and the disk images of a Linux host, and the arguments that boot them. [IO]
+"""The system of a Linux host, and the files from which a kernel boots it. [IO]
 
-The host's root is an overlay of these layers, from the top:
+A host's files are overlays of these layers, from the top:
 
 1. the host's own disk, which gets all writes;
 2. a read-only image for each set of further packages, and one for the base system;
 3. the mask: whiteouts that hide the machine's own services and their settings;
 4. the machine's files.
+
+The host reads the project and the temporary directories through a file server that forbids caching, so even a file
+that is open has its present content. Each part of a path then costs two requests. The machine's other files are
+therefore cached until the next command. Under QEMU, ``/usr`` and Python stay cached, because each request is slow.
 
 ``fetch.py`` builds the images, and ``init.sh`` mounts them.
 """
@@ -23,14 +27,19 @@ LIBRARIES = "usr/lib/x86_64-linux-gnu"
 LOADER = f"{LIBRARIES}/ld-linux-x86-64.so.2"
 DISK = "disk.img"
 """The name of the image that a boot writes to, in its directory."""
-_KERNEL_OPTIONS = ("ro", "init=/init", "seccomp=auto", "uml_dir=.", "security=none", "audit=0", "quiet", "noreboot")
+SYSTEM_DIRECTORIES = ("/", "/usr", "/etc", "/var", "/run", "/dev", "/proc", "/sys")
+TEMPORARY_DIRECTORIES = ("/tmp", "/var/tmp")  # noqa: S108 - they are only mounted
+PYTHON = "/run/pairvol-python/bin/python"
+"""The test's Python in a host, at a path that every service can read."""
+SCRIPTS = f"/run/pairvol-python/1/{Path(__file__).resolve().parent.relative_to(ROOT.resolve())}"
+"""This folder in a host."""
 _DISK_BYTES = 8 << 30  # sparse
-_REPORTED_PACKAGES = ("user-mode-linux", "systemd", "open-iscsi", "multipath-tools")
+_REPORTED_PACKAGES = ("systemd", "open-iscsi", "multipath-tools")
 
 
 @dataclass(frozen=True)
 class Guest:
-    """A kernel, and a Debian system for it. Any number of hosts can boot it at the same time."""
+    """A Debian system. Any number of hosts can boot it at the same time."""
 
     programs: Path
     """The tree with the programs that run on the machine, and their libraries."""
@@ -42,67 +51,49 @@ class Guest:
     packages: tuple[str, ...] = ()
     """The names of the further packages."""
 
-    @property
-    def kernel(self) -> Path:
-        return self.programs / "usr/bin/linux.uml"
-
-    @property
-    def modules(self) -> Path:
-        return self.programs / "usr/lib/uml/modules"
-
-    @property
-    def slirp(self) -> tuple[str, ...]:
-        """The command that runs slirp4netns on the machine."""
-        return load_program(self.programs, "slirp4netns")
-
-    @property
-    def summary(self) -> str:
-        """The suite and the main versions, in the form that pins them."""
+    def summarize(self, kernel: str) -> str:
+        """Return the suite, ``kernel`` and the main versions, in the form that pins them."""
         names = dict.fromkeys((*_REPORTED_PACKAGES, *self.packages))
         pins = (f"{name}={self.versions[name]}" for name in names if name in self.versions)  # or it is virtual
-        return f"Debian {self.suite}: {' '.join(pins)}"
+        return f"Debian {self.suite}: {kernel} {' '.join(pins)}"
 
-    def prepare_boot(self, directory: Path, script: str) -> list[str]:
-        """Return the start of the kernel's command, which must run in ``directory``.
+    def write_boot_files(self, directory: Path, name: str, settings: Mapping[str, object], prologue: str = "") -> None:
+        """Prepare ``directory`` for a boot whose first process is this folder's script ``name``.
 
-        The host's files stay there for the next boot. The host runs the shell ``script`` before it starts systemd.
+        The script gets ``settings`` as variables, and follows the ``prologue``. The disk of an earlier boot stays.
         """
-        (directory / "boot.sh").write_text(script)
-
-        base = Path(sys.base_prefix).resolve()
-        sites = [path for path in map(Path, sys.path) if path.name in ("site-packages", "dist-packages")]
-        imported = dict.fromkeys(str(path.resolve()) for path in (ROOT, *sites) if path.is_dir())
-        settings = {"PYTHON_HOME": str(base), "PYTHON": f"python{sysconfig.get_config_var('LDVERSION')}"}
-        return self.prepare_script(directory, "init.sh", settings, list(imported))
-
-    def prepare_script(
-        self, directory: Path, name: str, settings: Mapping[str, str], arguments: Sequence[str]
-    ) -> list[str]:
-        """Like :meth:`prepare_boot`, but the first process is this folder's script ``name``.
-
-        All paths on the command line are relative, because the kernel splits it at spaces, commas and colons.
-        """
-        layers = " ".join(f"ubd{letter}" for letter in "cdefgh"[: len(self.images[1:])])
-        variables = {"MODULES": self.modules, "LAYERS": layers, **settings}
-        lines = [format_command("{}={}", key, value) for key, value in variables.items()]
-        lines += [format_command("set -- {}", list(arguments)), Path(__file__).with_name(name).read_text()]
+        variables = {"LAYERS": " ".join("cdefgh"[: len(self.images[1:])]), **settings}
+        lines = [format_command("{}={}", key, str(value)) for key, value in variables.items()]
+        lines += [prologue, Path(__file__).with_name(name).read_text()]
         (directory / "init.sh").write_text("\n".join(lines), errors="surrogateescape")
 
         with (directory / DISK).open("ab") as disk:
             disk.truncate(_DISK_BYTES)
-        disks = [f"ubdb={DISK}"]
         for letter, image in zip("acdefgh", self.images, strict=False):
-            link = directory / f"ubd{letter}.img"
+            link = directory / f"{letter}.img"
             link.unlink(missing_ok=True)
             link.symlink_to(image)
-            disks.append(f"ubd{letter}r={link.name}")
 
-        root = ("root=/dev/ubda", "rootfstype=ext4")
-        if not self.images:
-            root = ("rootflags=/proc/self/cwd/bootstrap", "rootfstype=hostfs")
-        return [str(self.kernel), *disks, *root, *_KERNEL_OPTIONS]
+    @property
+    def disks(self) -> dict[str, str]:
+        """The file of each disk in the directory of a boot, by the last letter of its device."""
+        images = {letter: f"{letter}.img" for letter in "acdefgh"[: len(self.images)]}
+        return dict(sorted({**images, "b": DISK}.items()))
 
 
-def load_program(tree: Path, name: str) -> tuple[str, ...]:
+def describe_python() -> tuple[str, list[str]]:
+    """Return the name of this Python's executable, and its directories: its home, pairvol's, and those of packages."""
+    sites = [path for path in map(Path, sys.path) if path.name in ("site-packages", "dist-packages")]
+    imported = dict.fromkeys(str(path.resolve()) for path in (ROOT, *sites) if path.is_dir())
+    return f"python{sysconfig.get_config_var('LDVERSION')}", [str(Path(sys.base_prefix).resolve()), *imported]
+
+
+def format_loop(name: str, values: Sequence[str]) -> str:
+    """Return a shell function that runs its arguments as a command, once with each value."""
+    calls = "".join(format_command('"$@" {}; ', value) for value in values)
+    return f"{name}() {{ {calls}:; }}\n"
+
+
+def load_program(tree: Path, path: str) -> tuple[str, ...]:
     """Return the command that runs a program of ``tree`` with the libraries of that tree."""
-    return str(tree / LOADER), "--library-path", str(tree / LIBRARIES), str(tree / "usr/bin" / name)
+    return str(tree / LOADER), "--library-path", str(tree / LIBRARIES), str(tree / path)

@@ -1,28 +1,45 @@
 """A Linux host as a test sees it: its commands, its files, its disks, its power and its cables. [IO]"""
 
-import io
+import math
 import os
-import re
 import subprocess
 import sys
 import tempfile
 import threading
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from concurrent.futures import Future
+from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any, Literal, Protocol, overload
+from typing import Any, Literal, overload
 
 from initiator_shim.config import parse_unit_url
 from initiator_shim.device import split_account
-from storage_model.errors import PairvolError, UserError
+from storage_model.errors import UserError
 from storage_model.options.address import Address
+from storage_model.process.loop_thread import LoopThread
 from storage_model.shell import format_command
+from target.emulator.storage_network import get_alias, get_portal
 from target.testing.array import IscsiArray, Port, expand_host_name
-from target.testing.linux import agent
-from target.testing.linux.journal import Recorder, abbreviate
+from target.testing.linux import agent, copies
+from target.testing.linux.commands import (
+    CommandFailed,
+    CommandLine,
+    Execution,
+    StrPath,
+    decode,
+    describe,
+    list_arguments,
+    quote_output,
+)
+from target.testing.linux.forwarding import Forwarder
+from target.testing.linux.guest import PYTHON, SCRIPTS
+from target.testing.linux.journal import Entry, abbreviate
+from target.testing.linux.launcher import Launcher
 from target.testing.linux.machine import Machine, Request
 from target.testing.linux.routes import Routes, find_addresses
+from target.testing.linux.system_journal import JournalStream
+from target.testing.linux.terminal import run_on_terminal
 from target.testing.report_lines import Weight
 from target.testing.site import Site
 
@@ -31,32 +48,20 @@ RUN_SECONDS = 120.0
 _MIN_PAUSE_SECONDS, _MAX_PAUSE_SECONDS = 0.2, 2.0
 _PAUSE_PER_ATTEMPT = 3
 """A wait pauses for this multiple of its command's time, which leaves the host's one processor to the awaited work."""
-_KILL_SECONDS = 5.0
+_COPY_IN = """
+    [ -d "$1" ] || [ ! -d "$2" ] || set -- "$1" "$2/$3"
+    [ ! "$1" -ef "$2" ] || exit 0 # it is shared
+    if [ -d "$1" ]; then kept=timestamps; else kept=mode,timestamps; fi # the mode of a directory such as /etc must stay
+    umask 0
+    cp -RTf --preserve=$kept -- "$1" "$2"
+"""
+_COPY_SECONDS = 3600.0
 _SYNC_SECONDS = 10.0
-_JOURNAL_SECONDS = 20.0
-_READ_JOURNAL = "journalctl --output=short-unix --no-hostname --cursor-file=/run/pairvol-journal | tail -n 2000"
-_QUOTED_OUTPUT_LENGTH = 4000
-_COPY = ("cp", "-RH", "--preserve=mode,timestamps", "--")
+_JOURNAL_SECONDS = 5.0
+_MACHINE_FILES = "/run/pairvol-files/machine"
+"""The path in a host of the machine's root, without the host's own files on top."""
+_MAX_PORT = 65535
 SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
-
-type StrPath = str | os.PathLike[str]
-type CommandLine = str | Sequence[StrPath | int]
-
-
-class CommandFailed(subprocess.CalledProcessError, PairvolError):
-    """A command in the Linux host ``host`` has ended with a status other than 0. The message has its output."""
-
-    def __init__(self, host: str, result: subprocess.CompletedProcess[Any]) -> None:
-        super().__init__(result.returncode, result.args, result.stdout, result.stderr)
-        self.host = host
-
-    def __str__(self) -> str:
-        return f"host {self.host}: {_describe(self.cmd)}: exit {self.returncode}{_quote(self.stdout, self.stderr)}"
-
-
-class Boot(Protocol):
-    def __call__(self, setup: str) -> Machine:
-        """Start the host's kernel. Its init runs the script ``setup`` before systemd."""
 
 
 class LinuxHost:
@@ -69,21 +74,23 @@ class LinuxHost:
     site: Site
     """The site of a node of ``linux_cluster``. Other hosts have none."""
 
-    def __init__(self, routes: Routes, directory: Path, boot: Boot, recorder: Recorder) -> None:
+    def __init__(self, routes: Routes, launcher: Launcher, thread: LoopThread) -> None:
         self.name = routes.name
         """The host name."""
         self.address = routes.address
         """The IPv4 address at which the other hosts reach this one."""
         self.initiator_name = expand_host_name(self.name)
         """The iSCSI name of the host's open-iscsi."""
+        self.versions = launcher.recorder.versions
+        """The suite, the kernel and the versions of the main packages, in one line."""
         self._routes = routes
-        self._directory = directory
-        self._boot = boot
-        self._recorder = recorder
-        self._working_directory = os.getcwd()
+        self._launcher = launcher
+        self._thread = thread
+        self._recorder = launcher.recorder
+        self._forwarders: dict[int, Forwarder] = {}
         self._routes_lock = threading.Lock()
         self._is_frozen = False
-        self._machine = self._start_machine()
+        self._boot()
 
     def __repr__(self) -> str:
         return f"<Linux host {self.name}>"
@@ -139,49 +146,125 @@ class LinuxHost:
         the test has started the host. With ``text=False``, the output is bytes. With ``check``, a status other than 0
         raises CommandFailed. After ``timeout`` seconds, the command is killed with its children, and TimeoutError is
         raised. A process that the command has left in the background continues, and its later output is discarded.
+        More than 256 MiB of output raise UserError.
+        """
+        return self._finish(*self._begin(command, input, cwd, env), check, timeout, text)
+
+    def submit(
+        self,
+        command: CommandLine,
+        *,
+        input: str | bytes = b"",
+        check: bool = True,
+        timeout: float = math.inf,
+        cwd: StrPath | None = None,
+        env: Mapping[str, str] | None = None,
+        text: bool = True,
+    ) -> Future[subprocess.CompletedProcess[Any]]:
+        """Start a command as :meth:`run` does, by default without a time limit, and return the future of its result.
+
+        The future raises the errors of :meth:`run`, and UserError if the host goes off first.
+        """
+        begun = self._begin(command, input, cwd, env)
+        future: Future[subprocess.CompletedProcess[Any]] = Future()
+        future.set_running_or_notify_cancel()
+
+        def wait() -> None:
+            try:
+                future.set_result(self._finish(*begun, check, timeout, text))
+            except Exception as error:  # the future carries it
+                future.set_exception(error)
+
+        threading.Thread(target=wait, name=f"command in {self.name}", daemon=True).start()
+        return future
+
+    def shell(self, command: CommandLine = ("bash",)) -> int:
+        """Run a shell, or another command, on this process's terminal, and return its exit status.
+
+        It also works while pytest captures the output, and at the prompt of ``pytest --pdb``.
         """
         machine = self.prepare()
-        with self._recorder.timing(f"$ {_describe(command)}", Weight.CHANGE) as entry:
-            raw = self._execute(machine, command, input, timeout, cwd, env)
-            result = _decode(raw)
-            entry.result = f"exit {result.returncode}"
-            if result.returncode:
-                entry.result = ": ".join(filter(None, (entry.result, abbreviate(result.stderr))))
-                if check:
-                    raise CommandFailed(self.name, result if text else raw)
-        return result if text else raw
+        try:
+            terminal = os.open("/dev/tty", os.O_RDWR)
+        except OSError:
+            raise UserError("shell() needs a terminal, and this process has none", fix="use run()") from None
+
+        variables = {"TERM": os.environ.get("TERM", "dumb")}
+        request = Request(list_arguments(command), self._launcher.working_directory, variables)
+        try:
+            with self._recorder.timing(f"shell $ {describe(command)}", Weight.CHANGE) as entry:
+                if (status := run_on_terminal(machine, request, terminal).status) is None:
+                    raise machine.explain_end()
+                entry.result = f"exit {status}"
+        finally:
+            os.close(terminal)
+        return status
+
+    def forward(self, port: int) -> str:
+        """Return a ``127.0.0.1:PORT`` of this machine that leads to the host's TCP ``port``, also after a reboot.
+
+        It admits only this process's user. A connection is closed at once if nothing listens in the host.
+        """
+        if not isinstance(port, int) or not 0 < port <= _MAX_PORT:
+            raise UserError(f"forward({port!r}): the port must be a number from 1 to {_MAX_PORT}")
+        self.prepare()
+        with self._routes_lock:
+            if port not in self._forwarders:
+                self._forwarders[port] = Forwarder(self._thread, lambda: self._machine, port, self._recorder)
+        return str(self._forwarders[port].address)
+
+    def portal(self, server: IscsiArray | Port | str) -> str:
+        """Return the ``ADDRESS:3260`` at which the host finds a port, a URL, or an array's or site's first port."""
+        (address,) = find_addresses(server.address if isinstance(server, IscsiArray) else server)
+        return str(get_alias(address))
 
     def wait_until(self, command: CommandLine, timeout: float = RUN_SECONDS) -> subprocess.CompletedProcess[str]:
         """Repeat a command until it succeeds, and return that result. Raises TimeoutError after ``timeout`` seconds."""
         self.prepare()
         deadline = time.monotonic() + timeout
         last = "it has not ended"
-        with self._recorder.timing(f"wait until $ {_describe(command)}", Weight.CHANGE) as entry:
+        with self._recorder.timing(f"wait until $ {describe(command)}", Weight.CHANGE) as entry:
             while (remaining := deadline - time.monotonic()) > 0:
                 started_at = time.monotonic()
                 try:
-                    result = _decode(self._execute(self.prepare(), command, timeout=remaining))
+                    result = self._execute(self.prepare(), command, timeout=remaining)
                 except TimeoutError:
                     break
                 if result.returncode == 0:
                     entry.result = "exit 0"
                     return result
-                last = f"its last result was exit {result.returncode}{_quote(result.stdout, result.stderr)}"
+                last = f"its last result was exit {result.returncode}{quote_output(result.stdout, result.stderr)}"
                 pause = _PAUSE_PER_ATTEMPT * (time.monotonic() - started_at)
                 time.sleep(max(_MIN_PAUSE_SECONDS, min(pause, _MAX_PAUSE_SECONDS, deadline - time.monotonic())))
-            raise TimeoutError(f"host {self.name}: waited {timeout:g} s for {_describe(command)}; {last}")
+            raise TimeoutError(f"host {self.name}: waited {timeout:g} s for {describe(command)}; {last}")
 
     def copy_in(self, source: StrPath, destination: StrPath) -> None:
-        """Copy a file or a directory from this machine into the host, like ``cp -R``. Raises CommandFailed."""
-        with tempfile.TemporaryDirectory(dir=self._directory) as folder:
-            _copy_here(source, folder)
-            self._copy_there(_locate_copy(source, self._translate(Path(folder))), destination, f"copy in {source}")
+        """Copy a file from this machine into the host, or merge a directory into ``destination``, like ``cp -RT``.
+
+        A file goes into an existing directory. Raises UserError if ``source`` is missing, and CommandFailed.
+        """
+        try:
+            path = os.path.realpath(source, strict=True)
+        except OSError as error:
+            raise UserError(f"copy_in {os.fspath(source)}: {error.strerror}", fix="") from None
+
+        words = _MACHINE_FILES + path, destination, os.path.basename(source)
+        self._copy(["sh", "-c", _COPY_IN, "copy_in", *words], f"copy in {source}")
 
     def copy_out(self, source: StrPath, destination: StrPath) -> None:
-        """Copy a file or a directory from the host to this machine, like ``cp -R``. Raises CommandFailed."""
-        with tempfile.TemporaryDirectory(dir=self._directory) as folder:
-            self._copy_there(source, self._translate(Path(folder)), f"copy out {source}")
-            _copy_here(_locate_copy(source, folder), destination)
+        """Copy a file from the host to this machine, or merge a directory into ``destination``, like ``cp -RT``.
+
+        A file goes into an existing directory. Raises CommandFailed or UserError after it has copied what it can.
+        """
+        with tempfile.TemporaryDirectory(dir=self._launcher.directory) as folder:
+            copy = os.path.join(folder, "copy")
+            copy_in_host = f"{agent.HOST_DIRECTORY}/{os.path.basename(folder)}/copy"
+            try:
+                self._copy([PYTHON, "-IS", f"{SCRIPTS}/copies.py", source, copy_in_host], f"copy out {source}")
+            finally:
+                errors = copies.place(copy, os.fspath(destination), os.path.basename(source))
+        if errors:
+            raise UserError(f"host {self.name}: copy_out {os.fspath(source)}: {'; '.join(errors)}", fix="")
 
     def attach(self, *urls: str, timeout: float = RUN_SECONDS) -> str:
         """Log in with open-iscsi, and return the path of the disk. For several URLs, return their multipath map.
@@ -197,16 +280,22 @@ class LinuxHost:
             if unit.target_name is None or unit.lun is None:
                 raise UserError(f"attach {url}: target and LUN are required: iscsi://HOST:PORT/TARGET/LUN")
             address = self._routes.admit_portal(unit.address)
-            lines += [address.host, str(address.port), unit.target_name, str(unit.lun), *(account or ("", ""))]
+            lines += [
+                str(address),
+                str(get_portal(address) or address),
+                unit.target_name,
+                str(unit.lun),
+                *(account or ("", "")),
+            ]
             names.append(url)
         if any("\n" in line for line in lines):
             raise UserError("attach: a URL must not contain a line break")
 
         machine = self.prepare()
         with self._recorder.timing(f"attach {' '.join(names)}", Weight.CHANGE) as entry:
-            command = ["bash", str(Path(__file__).with_name("attach.sh"))]
+            command = ["bash", f"{SCRIPTS}/attach.sh"]
             try:
-                result = _decode(self._execute(machine, command, "".join(f"{line}\n" for line in lines), timeout))
+                result = self._execute(machine, command, "".join(f"{line}\n" for line in lines), timeout)
             except TimeoutError:
                 raise TimeoutError(f"host {self.name}: no disk after {timeout:g} s: {' '.join(names)}") from None
             entry.result = abbreviate(result.stderr if result.returncode else result.stdout)
@@ -230,7 +319,7 @@ class LinuxHost:
         """Boot with the earlier files and the enabled services. Does nothing if the host is running."""
         if not self.is_running:
             self._is_frozen = False
-            self._machine = self._start_machine()
+            self._boot()
 
     def freeze(self) -> None:
         """Stop the host as a hypervisor's pause would. It sends nothing until :meth:`thaw`, but its clock continues."""
@@ -272,7 +361,7 @@ class LinuxHost:
             self.prepare()
 
     def prepare(self) -> Machine:
-        """Wait for the boot, give the host its routes to new fixtures, and return its machine. Raises TimeoutError.
+        """Wait for the boot, show the host new fixtures and files, and return its machine. Raises TimeoutError.
 
         :meta private:
         """
@@ -282,82 +371,89 @@ class LinuxHost:
         machine.wait_for_boot()
         with self._routes_lock:
             if script := self._routes.take_updates():
-                self._execute(machine, script, cwd="/")
+                Execution(self.name, machine, script).finish(RUN_SECONDS)
+            if paths := self._launcher.take_deleted_paths():
+                command = ["xargs", "--null", "bash", f"{SCRIPTS}/renew.sh"]
+                Execution(self.name, machine, command, os.fsencode("\0".join(paths))).finish(RUN_SECONDS)
         return machine
 
     def record_journal(self) -> None:
-        """Add the new lines of systemd's journal to the report's whole log, unless the host is off, frozen or hung.
+        """Wait until the report has all lines of systemd's journal, unless the host is off, frozen or hung.
 
         :meta private:
         """
-        if self._is_frozen or not self._machine.has_booted:
-            return
-        with suppress(TimeoutError, UserError):
-            output = _decode(self._execute(self._machine, _READ_JOURNAL, timeout=_JOURNAL_SECONDS, cwd="/")).stdout
-            for seconds, text in re.findall(r"^(\d+\.\d+) (?!kernel: )(.*)", output, re.MULTILINE):
-                self._recorder.add(text, Weight.DETAIL).time = float(seconds)
+        if not self._is_frozen and self._machine.has_booted:
+            self._journal.catch_up(_JOURNAL_SECONDS)
 
-    def _start_machine(self) -> Machine:
+    def discard(self) -> None:
+        """End the host's processes and listeners at once.
+
+        :meta private:
+        """
+        while self._forwarders:
+            self._forwarders.popitem()[1].close()
+        self._machine.kill()
+
+    def _boot(self) -> None:
         self._recorder.add("power on", Weight.ROUTINE)
         setup = format_command(
             "name={} initiator={} directory={} path={} python={} agent={}\n",
             self.name,
             self.initiator_name,
-            self._working_directory,
+            self._launcher.working_directory,
             f"{Path(sys.executable).parent}:{SYSTEM_PATH}" if sys.prefix != sys.base_prefix else SYSTEM_PATH,
-            sys.executable,
-            agent.__file__,
+            PYTHON,
+            f"{SCRIPTS}/agent.py",
         )
-        return self._boot(setup + Path(__file__).with_name("boot.sh").read_text() + self._routes.take_setup())
+        script = setup + Path(__file__).with_name("boot.sh").read_text() + self._routes.take_setup()
+        self._machine = self._launcher.boot(script)
+        self._journal = JournalStream(self._machine, self._recorder)
+
+    def _begin(
+        self, command: CommandLine, stdin: str | bytes, cwd: StrPath | None, env: Mapping[str, str] | None
+    ) -> tuple[Execution, Entry, ExitStack]:
+        """Start a command of the test, with its entry in the report, which the stack completes."""
+        machine = self.prepare()
+        with ExitStack() as stack:
+            entry = stack.enter_context(self._recorder.timing(f"$ {describe(command)}", Weight.CHANGE))
+            directory = os.path.join(self._launcher.working_directory, cwd or "")
+            return Execution(self.name, machine, command, stdin, directory, env), entry, stack.pop_all()
+
+    def _finish(
+        self, execution: Execution, entry: Entry, stack: ExitStack, check: bool, timeout: float, text: bool
+    ) -> subprocess.CompletedProcess[Any]:
+        with stack:
+            raw = execution.finish(timeout)
+            result = decode(raw) if text else raw
+            entry.result = f"exit {raw.returncode}"
+            if raw.returncode:
+                entry.result = ": ".join(filter(None, (entry.result, abbreviate(raw.stderr.decode(errors="replace")))))
+                if check:
+                    raise CommandFailed(self.name, result)
+        return result
 
     def _execute(
-        self,
-        machine: Machine,
-        command: CommandLine,
-        stdin: str | bytes = b"",
-        timeout: float = RUN_SECONDS,
-        cwd: StrPath | None = None,
-        env: Mapping[str, str] | None = None,
-    ) -> subprocess.CompletedProcess[bytes]:
-        arguments = ["bash", "-ec", "--", command] if isinstance(command, str) else _list_words(command)
-        request = Request(arguments, os.path.join(self._working_directory, cwd or ""), env or {})
-        source = io.BytesIO(stdin.encode() if isinstance(stdin, str) else stdin)
-        stdout, stderr = bytearray(), bytearray()
+        self, machine: Machine, command: CommandLine, stdin: str = "", timeout: float = RUN_SECONDS
+    ) -> subprocess.CompletedProcess[str]:
+        """Run a command without an entry in the report."""
+        return decode(Execution(self.name, machine, command, stdin, self._launcher.working_directory).finish(timeout))
 
-        running = machine.start(request, stdout.extend, stderr.extend)
-        try:
-            running.feed(source.read)
-            has_ended = running.ended.wait(min(timeout, threading.TIMEOUT_MAX))
-        finally:
-            if not running.ended.is_set():  # also after Ctrl-C
-                running.send(agent.KILL, b"")
-        if not has_ended:
-            running.ended.wait(_KILL_SECONDS)  # a process that waits for a disk cannot die
-            output = _quote(bytes(stdout), bytes(stderr))
-            raise TimeoutError(f"host {self.name}: {_describe(command)}: killed after {timeout:g} s{output}")
-        if running.status is None:
-            raise machine.explain_end()
-        given = command if isinstance(command, str) else arguments
-        return subprocess.CompletedProcess(given, running.status, bytes(stdout), bytes(stderr))
-
-    def _translate(self, path: Path) -> Path:
-        """Return the host's path for one in its directory."""
-        return agent.HOST_DIRECTORY / path.relative_to(self._directory)
-
-    def _copy_there(self, source: StrPath, destination: StrPath, description: str) -> None:
+    def _copy(self, command: CommandLine, description: str) -> None:
         machine = self.prepare()
         with self._recorder.timing(description, Weight.CHANGE) as entry:
-            result = _decode(self._execute(machine, [*_COPY, source, destination]))
+            result = self._execute(machine, command, timeout=_COPY_SECONDS)
             entry.result = f"exit {result.returncode}"
             if result.returncode:
+                result.args = description
                 raise CommandFailed(self.name, result)
 
     def _save_files(self) -> None:
-        """Flush the host's own file system, and no attached disk. A host that hangs loses its latest files."""
+        """Save the host's journal and its own files, and flush no attached disk. A hung host loses the latest."""
         if not self._is_frozen:
             with suppress(TimeoutError, UserError):
                 self._machine.wait_for_boot()  # the first one creates that file system
-                self._execute(self._machine, ["sync", "--file-system", "/"], timeout=_SYNC_SECONDS, cwd="/")
+                self.record_journal()
+                Execution(self.name, self._machine, ["sync", "--file-system", "/"]).finish(_SYNC_SECONDS)
 
     def _find_ends(self, others: Sequence[LinuxHost | IscsiArray | Port | str]) -> list[str | Address]:
         if not others:
@@ -366,38 +462,3 @@ class LinuxHost:
         for other in others:
             ends += [other.name] if isinstance(other, LinuxHost) else find_addresses(other)
         return ends
-
-
-def _list_words(command: Sequence[StrPath | int]) -> list[str]:
-    return [str(word) if isinstance(word, int) else os.fsdecode(word) for word in command]
-
-
-def _describe(command: CommandLine) -> str:
-    if isinstance(command, str):
-        return abbreviate(command)
-    # Quoting would turn a whole script into octal escapes for its line breaks.
-    words = [abbreviate(word) if "\n" in word else word for word in _list_words(command)]
-    return abbreviate(format_command("{:option}", words))
-
-
-def _decode(result: subprocess.CompletedProcess[bytes]) -> subprocess.CompletedProcess[str]:
-    stdout, stderr = (each.decode(errors="replace") for each in (result.stdout, result.stderr))
-    return subprocess.CompletedProcess(result.args, result.returncode, stdout, stderr)
-
-
-def _quote(*outputs: str | bytes) -> str:
-    """Return the end of each output, on lines of its own."""
-    ends = (each[-_QUOTED_OUTPUT_LENGTH:].rstrip() for each in outputs)
-    return "".join(f"\n{end.decode(errors='replace') if isinstance(end, bytes) else end}" for end in ends if end)
-
-
-def _locate_copy(source: StrPath, folder: StrPath) -> str:
-    """Return the path of the copy that cp makes of ``source`` in ``folder``. Of "DIR/.", it copies the contents."""
-    name = os.path.basename(os.fspath(source).rstrip("/"))
-    return os.path.join(folder, "." if name in ("", "..") else name)
-
-
-def _copy_here(source: StrPath, destination: StrPath) -> None:
-    done = subprocess.run([*_COPY, source, destination], capture_output=True, text=True, check=False)  # noqa: S603 - the test's own paths
-    if done.returncode:
-        raise UserError(done.stderr.strip())

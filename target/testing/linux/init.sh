@@ -1,52 +1,74 @@
 # shellcheck shell=sh
-# The first process of a host. It mounts the root that guest.py describes, and starts systemd. guest.py puts the
-# variables before this text, and as arguments the directories from which pairvol and its dependencies are imported.
-# The host's directory on the machine is mounted at /media.
+# The first process of a host. It mounts the files that guest.py describes, and starts systemd. launcher.py puts the
+# variables and the functions each_* before this text. The host's directory on the machine is mounted at /media.
 #
-# A program takes milliseconds to start in this kernel, so the script prefers builtins, and batches the rest.
+# A program takes milliseconds to start in these kernels, so the script prefers builtins, and batches the rest.
 FIRST_BOOT=
 [ -e /media/has-booted ] || FIRST_BOOT=yes
+mount -n -t proc proc /proc
 mount -n -t tmpfs tmpfs /run
+read -r release </proc/sys/kernel/osrelease
 cd /run
-mkdir root disk machine private $LAYERS
-mount -n -t hostfs -o ro none machine
-insmod "machine$MODULES"/*/kernel/fs/overlayfs/overlay.ko
+mkdir -p root system fresh disk cached live private "lib/modules/$release" $LAYERS
+
+mount -n -t "$CACHED_TYPE" -o ro cached cached
+mount -n --bind "cached$MODULES" "lib/modules/$release"
+[ "$CACHED_TYPE" = virtiofs ] || modprobe --dirname /run --all overlay virtiofs
+mount -n -t virtiofs live live
 
 # The image needs no flush, because the machine's page cache outlives the host.
-[ -z "$FIRST_BOOT" ] || mke2fs -qF -t ext4 -J size=16 -E nodiscard,assume_storage_prezeroed=1 /dev/ubdb
-mount -n -t ext4 -o nobarrier /dev/ubdb disk
-mkdir -p disk/files disk/work
+[ -z "$FIRST_BOOT" ] || mke2fs -qF -t ext4 -J size=16 -E nodiscard,assume_storage_prezeroed=1 "${DISK}b"
+mount -n -t ext4 -o nobarrier "${DISK}b" disk
+mkdir -p disk/root disk/root.work disk/fresh disk/fresh.work disk/system disk/system.work
 
 lower=/files mask=/mask
 for layer in $LAYERS; do
-    mount -n -t ext4 -o ro "/dev/$layer" "$layer"
+    mount -n -t ext4 -o ro "$DISK$layer" "$layer"
     lower=$layer/files:$lower mask=$layer/mask
 done
-[ -r machine/root ] || mknod private/root c 0 0 # a whiteout, or the host could not use its own /root
-mount -n -t overlay -o "lowerdir=$lower:$mask:private:machine,upperdir=disk/files,workdir=disk/work" overlay root
+true 2>/dev/null <cached/root || mknod private/root c 0 0 # a whiteout, or the host could not use its own /root
+overlay() { mount -n -t overlay -o "lowerdir=$lower:$mask:private:$2,upperdir=disk/$1,workdir=disk/$1.work" overlay "$1"; }
+overlay root cached
+overlay system cached
+overlay fresh live
 
 mount -n -t tmpfs -o mode=755 tmpfs root/run
-mkdir -p root/run/old root/run/pairvol-host root/usr/lib/modules
-mount -n --move /dev root/dev
-mount -n --move /media root/run/pairvol-host
-mount -n --bind "machine$MODULES" root/usr/lib/modules
-[ ! -L machine/usr/bin/python3 ] || [ -z "$FIRST_BOOT" ] || cp -P --remove-destination machine/usr/bin/python3 root/usr/bin
+bind() { mount -n --bind -o X-mount.mkdir "$1$2" "root${3:-$2}"; }
+bind system /usr
+bind '' /dev
+bind '' /media /run/pairvol-host
+bind cached '' /run/pairvol-files/cached
+bind disk '' /run/pairvol-files/disk
+bind fresh '' /run/pairvol-files/overlays/fresh
+[ "$CACHED_TYPE" = virtiofs ] || bind system '' /run/pairvol-files/system # the agent refreshes it, unless that is slow
+mount -n --bind -o X-mount.mkdir,ro live root/run/pairvol-files/machine
+bind cached "$MODULES" "/usr/lib/modules/$release"
+each_live_directory bind fresh
+each_cached_directory bind system
+each_shared_directory bind live
+
+# The units of pairvol cannot read /home or /tmp, so they get a virtual environment that has the same files elsewhere.
+venv=/run/pairvol-python
+mkdir -p root/run/old root$venv/bin "root$venv/lib/$PYTHON/site-packages"
+number=0
+add_to_venv() {
+    bind system "$1" $venv/$number
+    [ $number = 0 ] || echo $venv/$number >>"root$venv/lib/$PYTHON/site-packages/machine.pth"
+    number=$((number + 1))
+}
+each_python_directory add_to_venv
+
+if [ -n "$FIRST_BOOT" ]; then
+    [ ! -L cached/usr/bin/python3 ] || cp -P --remove-destination cached/usr/bin/python3 root/usr/bin
+    [ -z "$CONFIG" ] || cp "cached$CONFIG" "root/boot/config-$release"
+fi
 cd root
-pivot_root . run/old
+perl -e 'syscall(155, my $new = ".", my $old = "run/old") == 0 or die "pivot_root: $!\n"' # Debian 14 lacks the program
 cd /
 mount -n -t proc proc /proc
 mount -n -t sysfs sysfs /sys
 umount -n --lazy /run/old
 
-# The units of pairvol cannot read /home or /tmp, so they get a virtual environment that has the same files elsewhere.
-venv=/run/pairvol-python
-mkdir -p $venv/bin "$venv/lib/$PYTHON/site-packages"
-number=0
-for directory in "$PYTHON_HOME" "$@"; do
-    mount -n --bind -o X-mount.mkdir "$directory" $venv/$number
-    [ $number = 0 ] || echo $venv/$number >>"$venv/lib/$PYTHON/site-packages/machine.pth"
-    number=$((number + 1))
-done
 chmod a+rx $venv/[0-9]*
 echo "home = $venv/0/bin" >$venv/pyvenv.cfg
 ln -s "$venv/0/bin/$PYTHON" $venv/bin/python
@@ -60,35 +82,25 @@ if [ -n "$FIRST_BOOT" ]; then
     done
     tr -d - </proc/sys/kernel/random/uuid >/etc/machine-id
     printf 'defaults {\n    find_multipaths yes\n}\n' >/etc/multipath.conf
+
+    # The installation has built the caches that systemd would renew now. Only the machine's own libraries are new.
+    for library in /usr/local/lib/*.so.*; do
+        if [ -e "$library" ]; then ldconfig -X && break; fi
+    done
+    /usr/lib/systemd/systemd-update-done
 fi
 
-# An empty file cancels a unit, a generator, or a link that starts a unit at boot. tmp.mount would hide the machine's
-# /tmp, and the timer would clean it. The others only take time, above all udev's scan of the kernel's built-in devices.
-cd /run
-mkdir -p systemd/system-generators systemd/system/sysinit.target.wants systemd/system/multi-user.target.wants \
-    systemd/system/multi-user.target.d
-cd systemd/system
-printf '[Unit]\nWants=remote-fs.target\n' >multi-user.target.d/remote-fs.conf
-for name in tmp.mount systemd-tmpfiles-clean.timer systemd-remount-fs.service; do : >$name; done
-for name in dbus.service getty.target systemd-logind.service systemd-user-sessions.service; do
-    : >multi-user.target.wants/$name
+# An empty file cancels a unit. The first two would hide the machine's /tmp, and clean it. The others only take time:
+# a host has no screen, no keyboard and no EFI, and e2scrub has never run there.
+mkdir -p /run/systemd/system
+for name in tmp.mount systemd-tmpfiles-clean.timer getty.target modprobe@drm.service modprobe@efi_pstore.service \
+    e2scrub_reap.service; do
+    : >/run/systemd/system/$name
 done
-for name in dev-mqueue.mount kmod-static-nodes.service ldconfig.service proc-sys-fs-binfmt_misc.automount \
-    sys-fs-fuse-connections.mount sys-kernel-config.mount; do
-    : >sysinit.target.wants/$name
-done
-for name in binfmt hwdb-update journal-catalog-update journal-flush random-seed sysusers tmpfiles-setup-dev \
-    tmpfiles-setup-dev-early udev-trigger update-done; do
-    : >sysinit.target.wants/systemd-$name.service
-done
-for name in modprobe@drm modprobe@efi_pstore systemd-udev-load-credentials; do : >$name.service; done
-for name in debug getty gpt-auto hibernate-resume rc-local run ssh system-update sysv tpm2; do
-    : >../system-generators/systemd-$name-generator
-done
-cd /
 
-modprobe -a iscsi_tcp sd_mod sg dm-multipath
-export FIRST_BOOT
+# A server has these modules before its first login, even if a test stops udev. Not every kernel has the last one.
+modprobe --quiet --all sd_mod sg configs || true
+export FIRST_BOOT LINE
 sh -e /run/pairvol-host/boot.sh
 if [ -n "$FIRST_BOOT" ]; then # until now, a power cut starts the host afresh
     sync -f /

@@ -11,18 +11,18 @@ echo localhost >/proc/sys/kernel/hostname
 mount -n -t tmpfs tmpfs /run
 cd /run
 mkdir new root base machine
-mke2fs -q -t ext4 -O ^has_journal -E nodiscard /dev/ubdb
+mke2fs -q -t ext4 -O ^has_journal,^resize_inode -E nodiscard /dev/ubdb
 mount -n -t ext4 -o noinit_itable,nobarrier /dev/ubdb new
 mkdir new/files new/mask new/work
 
 if [ -d /files ]; then
     lower=/files
     for layer in $LAYERS; do
-        mount -n -t ext4 -o ro,X-mount.mkdir "/dev/$layer" "$layer"
+        mount -n -t ext4 -o ro,X-mount.mkdir "/dev/ubd$layer" "$layer"
         lower=$layer/files:$lower
     done
     mount -n -t hostfs -o ro none machine
-    insmod "machine$MODULES"/*/kernel/fs/overlayfs/overlay.ko
+    insmod "machine$MODULES"/kernel/fs/overlayfs/overlay.ko
     mount -n -t overlay -o "lowerdir=$lower,upperdir=new/files,workdir=new/work" overlay root
 else
     cp /init new
@@ -58,9 +58,12 @@ if [ -L usr/bin/python3 ]; then
         xargs -0r sed -i -E "1s,^#! ?/usr/bin/(env )?python3( |$),#!/usr/bin/$(readlink usr/bin/python3)\2,"
 fi
 
-# A test starts the services that it needs.
-rm -rf etc/systemd/system/multi-user.target.wants/* etc/systemd/system/timers.target.wants
-rm -f etc/systemd/system/*.wants/multipathd.*
+# The base system starts as on Debian. A test starts the service of a further package, after it has configured that.
+if [ -d /files ]; then
+    for link in ../new/files/etc/systemd/system/multi-user.target.wants/* ../new/files/etc/systemd/system/timers.target.wants/*; do
+        rm -f "${link#../new/files/}"
+    done
+fi
 [ -d /files ] || rmdir home opt 2>/dev/null || true # they may be symbolic links on the machine
 
 # Hide the machine's version of each directory that configures the guest's packages. The machine's other files stay.
@@ -81,4 +84,7 @@ perl -lne 'link "../new/whiteout", $_ or die "$_: $!"' ../masked
 cp var/lib/dpkg/status ../status
 cd ..
 umount -n -R root new
+e2fsck -fp /dev/ubdb >/dev/null || [ $? = 1 ]
+resize2fs -M /dev/ubdb >/dev/null
+dumpe2fs -h /dev/ubdb 2>/dev/null | mawk '/^Block (count|size):/ { n = n ? n * $3 : $3 } END { printf "%.0f", n }' >/media/size
 cp status /media/status # this marks the success

@@ -32,6 +32,8 @@ class Entry:
 
 
 HOST_JOURNAL: deque[Entry] = deque(maxlen=_MAX_ENTRIES)
+SYSTEM_JOURNAL: deque[Entry] = deque(maxlen=_MAX_ENTRIES)
+"""The lines of the hosts' own journals. They are kept apart, so that a flood cannot displace the commands."""
 
 
 def list_host_lines(entries: Sequence[Entry]) -> Iterator[Line]:
@@ -59,6 +61,9 @@ class Recorder:
         entry = Entry(time.time(), self.host, self.versions, text, weight)
         HOST_JOURNAL.append(entry)
         return entry
+
+    def add_system_line(self, seconds: float, text: str) -> None:
+        SYSTEM_JOURNAL.append(Entry(seconds, self.host, self.versions, text, Weight.DETAIL))
 
     @contextmanager
     def timing(self, text: str, weight: Weight) -> Iterator[Entry]:

@@ -1,4 +1,4 @@
-"""One boot of a Linux host: its User-Mode Linux process, its console, and the commands that its agent runs. [IO]"""
+"""One boot of a Linux host: its kernel's process, its console, and the commands that its agent runs. [IO]"""
 
 import itertools
 import marshal
@@ -9,25 +9,31 @@ import signal
 import socket
 import subprocess
 import threading
+import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UserError
 from target.testing.linux import agent
+from target.testing.linux.debian import DRIFT_FIX
 from target.testing.linux.journal import Recorder
 from target.testing.report_lines import Weight
 
-BOOT_SECONDS = 180.0
-"""The limit for a boot on a very busy machine."""
+BOOT_SECONDS = 600.0
+"""The limit for an emulated boot on a very busy machine."""
 _CONSOLE_LINES = 12
 _PIPE_BYTES = 65536
 _TERMINAL_CONTROL = re.compile(r"\x1b(\[[^a-zA-Z]*.|\][^\a\\]*.)")
 _KERNEL_WEIGHTS = {agent.KERNEL_WARNING: Weight.NOTABLE, agent.KERNEL_INFO: Weight.MINOR}
 _MARSHAL_VERSION = 2  # every Python reads it
+_CHECK_SECONDS = 1.0
+
+type Write = Callable[[bytes], object]
 
 
 @dataclass(frozen=True)
@@ -40,8 +46,15 @@ class Request:
     on_terminal: Sequence[int] = ()
     window: bytes = b""
 
+    def with_terminal(self, streams: Iterable[int], window: bytes) -> Request:
+        return replace(self, on_terminal=list(streams), window=window)
+
     def encode(self) -> bytes:
         """Return the data of the frame START. Raises UserError for text that no process can get."""
+        if others := [
+            name for name, value in self.variables.items() if not isinstance(value, str | bytes | os.PathLike)
+        ]:
+            raise UserError(f"the variable {others[0]} is no string", fix="convert it with str()")
         arguments = [os.fsencode(each) for each in self.arguments]
         directory = os.fsencode(self.directory)
         variables = {os.fsencode(name): os.fsencode(value) for name, value in self.variables.items()}
@@ -57,15 +70,18 @@ class Request:
 class Command:
     """A running command. The machine's thread passes its output to ``write_stdout`` and ``write_stderr``."""
 
-    def __init__(
-        self, send: agent.Send, write_stdout: Callable[[bytes], object], write_stderr: Callable[[bytes], object]
-    ) -> None:
+    def __init__(self, send: agent.Send, write_stdout: Write, write_stderr: Write) -> None:
         self.send = send
         self.status: int | None = None
         """The exit status, or minus the number of the fatal signal. It stays None if the host goes off first."""
         self.ended = threading.Event()
         self._writers = {agent.STDOUT: write_stdout, agent.STDERR: write_stderr}
         self._consumed = threading.Semaphore(0)
+        self.on_consumed: Callable[[], object] = self._consumed.release
+        self._end: Future[None] = Future()
+
+    def call_at_end(self, callback: Callable[[], object]) -> None:
+        self._end.add_done_callback(lambda _: callback())
 
     def feed(self, read: Callable[[int], bytes]) -> None:
         """Pass the data of ``read`` to the standard input in the background, and then close that."""
@@ -80,7 +96,7 @@ class Command:
 
     def receive(self, kind: int, data: bytes) -> None:
         if kind == agent.CONSUMED:
-            self._consumed.release()
+            self.on_consumed()
         elif kind == agent.EXIT:
             self.end(int(data))
         else:
@@ -90,21 +106,34 @@ class Command:
         self.status = status
         self.ended.set()
         self._consumed.release()
+        with suppress(InvalidStateError):
+            self._end.set_result(None)
 
 
 class Machine:
     """A kernel that runs from construction until :meth:`kill`, or until it halts.
 
-    ``spawn`` gets the arguments for the console and the serial line, and the streams for ``subprocess.Popen``.
-    The host has mounted ``directory``.
+    ``spawn`` gets the streams for ``subprocess.Popen``. The host has mounted ``directory``. ``check_limits`` gets the
+    kernel's process ID for a thorough check, and stops the host by raising UserError. ``clean_up`` runs at the end.
     """
 
-    def __init__(self, spawn: Callable[..., subprocess.Popen[bytes]], directory: Path, recorder: Recorder) -> None:
+    def __init__(
+        self,
+        spawn: Callable[..., subprocess.Popen[bytes]],
+        directory: Path,
+        recorder: Recorder,
+        check_limits: Callable[[int | None], None],
+        clean_up: Callable[[], None],
+    ) -> None:
+        self._check_limits = check_limits
+        self._clean_up = clean_up
+        self._exceeded_limit: UserError | None = None
         self.is_running = True
         self.has_booted = False
         self._directory = directory
         self._recorder = recorder
         self._boot_ended = threading.Event()
+        self._ready: Future[None] = Future()
         self._console: deque[str] = deque(maxlen=_CONSOLE_LINES)
         self._console_rest = b""
         self._console_lock = threading.Lock()
@@ -116,8 +145,7 @@ class Machine:
 
         self._serial, serial = socket.socketpair()
         with serial:
-            channels = ["con=null", "con0=null,fd:2", "ssl=null", "ssl0=fd:0,fd:1"]
-            self._process = spawn(channels, stdin=serial, stdout=serial, stderr=subprocess.PIPE)
+            self._process = spawn(stdin=serial, stdout=serial, stderr=subprocess.PIPE)
         assert self._process.stderr is not None
         self._console_pipe = self._process.stderr
         os.set_blocking(self._console_pipe.fileno(), False)
@@ -137,23 +165,34 @@ class Machine:
         if not self.is_running:
             raise self.explain_end()
 
+    def call_after_boot(self, callback: Callable[[], object]) -> None:
+        self._ready.add_done_callback(lambda _: callback())
+
     def explain_end(self) -> UserError:
         """Return the error for a call that the end of the kernel prevents."""
+        host = f"host {self._recorder.host}"
+        if self._exceeded_limit is not None:
+            return self._exceeded_limit.within(f"{host} was stopped")
         if self._is_killed:
-            return UserError(f"host {self._recorder.host} is powered off", fix="call power_on() first")
-        event = "has stopped by itself" if self.has_booted else "did not boot"
-        return UserError(f"host {self._recorder.host} {event}; {self._quote_console()}")
+            return UserError(f"{host} is powered off", fix="call power_on() first")
+        if self.has_booted:
+            return UserError(f"{host} has stopped by itself; {self._quote_console()}", fix="power_on() boots it")
+        return UserError(f"{host} did not boot; {self._quote_console()}; {self._recorder.versions}", fix=DRIFT_FIX)
 
-    def start(
-        self, request: Request, write_stdout: Callable[[bytes], object], write_stderr: Callable[[bytes], object]
-    ) -> Command:
+    def start(self, request: Request, write_stdout: Write, write_stderr: Write) -> Command:
         """Start a command after the boot. Raises UserError if the request is invalid."""
-        data = request.encode()
+        return self._start(agent.START, request.encode(), write_stdout, write_stderr)
+
+    def connect(self, port: int, write: Write, write_error: Write) -> Command:
+        """Connect to a TCP port of the host after the boot. The end of its data is an empty chunk."""
+        return self._start(agent.CONNECT, b"%d" % port, write, write_error)
+
+    def _start(self, kind: int, data: bytes, write_stdout: Write, write_stderr: Write) -> Command:
         number = next(self._numbers)
         command = self._commands[number] = Command(partial(self._send, number), write_stdout, write_stderr)
         if not self.is_running:  # the reader may have ended the others already
             command.end(None)
-        command.send(agent.START, data)
+        command.send(kind, data)
         return command
 
     def pause(self) -> None:
@@ -173,23 +212,44 @@ class Machine:
 
     def _send(self, number: int, kind: int, data: bytes) -> None:
         name = f"frame-{next(self._numbers)}" if data else ""
-        if data and self.is_running:
-            (self._directory / name).write_bytes(data)
+        try:
+            if data and self.is_running:
+                (self._directory / name).write_bytes(data)
+        except OSError as error:
+            if self._enforce_limits(None):
+                self._stop_for(UserError(f"cannot write to {self._directory}: {error.strerror}", fix="check TMPDIR"))
+            return
         with self._send_lock, suppress(OSError):  # the reader notices the end of the kernel
             self._serial.sendall(agent.encode_frame(kind, number, name.encode()), socket.MSG_NOSIGNAL)
+
+    def _enforce_limits(self, pid: int | None) -> bool:
+        """Return True if the host can continue, and otherwise stop it."""
+        try:
+            self._check_limits(pid)
+        except UserError as error:
+            self._stop_for(error)
+        return self._exceeded_limit is None
+
+    def _stop_for(self, error: UserError) -> None:
+        self._exceeded_limit = self._exceeded_limit or error
+        self._process.kill()
 
     def _read_serial(self) -> None:
         try:
             with self._serial, self._serial.makefile("rb") as stream, suppress(ConnectionError):
                 for kind, number, data in agent.read_frames(stream):
-                    if kind == agent.READY:
+                    if kind == agent.READY and not self.has_booted:
                         self.has_booted = True
+                        self._console.clear()  # the messages of a successful boot explain no later failure
+                        self._ready.set_result(None)
                         self._boot_ended.set()
                     elif kind in _KERNEL_WEIGHTS:
                         self._recorder.add(f"kernel: {data.decode(errors='replace')}", _KERNEL_WEIGHTS[kind])
                     elif command := self._commands.get(number):
                         if kind == agent.EXIT:  # a test may fail at once, and its report needs the kernel's errors
                             self._read_console()
+                            if not self._enforce_limits(None):  # which may be the cause of the result
+                                break
                         command.receive(kind, data)
                         if command.ended.is_set():
                             del self._commands[number]
@@ -199,7 +259,11 @@ class Machine:
             self._console_reader.join()
             self._console_pipe.close()
             if not self._is_killed:
-                self._recorder.add("the kernel has stopped")
+                self._enforce_limits(None)
+                self._recorder.add(
+                    f"stopped: {self._exceeded_limit}" if self._exceeded_limit else "the kernel has stopped"
+                )
+            self._clean_up()
 
             self.is_running = False
             self._boot_ended.set()
@@ -209,8 +273,11 @@ class Machine:
     def _follow_console(self) -> None:
         poll = select.poll()
         poll.register(self._console_pipe, select.POLLIN)
-        while poll.poll() and self._read_console():
-            pass
+        checked_at = time.monotonic()
+        while not poll.poll(_CHECK_SECONDS * 1000) or self._read_console():
+            if time.monotonic() >= checked_at + _CHECK_SECONDS:
+                self._enforce_limits(self.pid)
+                checked_at = time.monotonic()
 
     def _read_console(self) -> bool:
         """Record the lines that have arrived, without a wait. Return False at the end of the console."""

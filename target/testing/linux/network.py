@@ -4,12 +4,12 @@ import os
 import re
 import socket
 import subprocess
-import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, Self
 
@@ -17,29 +17,41 @@ from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.options.sizes import parse_size
 from storage_model.process.loop_thread import LoopThread
+from target.emulator.storage_network import HostView
+from target.testing.array import expand_host_name
 from target.testing.linux import contain
+from target.testing.linux.commands import StrPath
 from target.testing.linux.fetch import fetch_guest, print_progress
-from target.testing.linux.guest import Guest
+from target.testing.linux.fetch_kernel import USER_MODE, KernelName, check_kernel, fetch_kernel
+from target.testing.linux.guest import SYSTEM_DIRECTORIES, TEMPORARY_DIRECTORIES, Guest, load_program
 from target.testing.linux.host import LinuxHost
 from target.testing.linux.journal import Recorder
-from target.testing.linux.machine import BOOT_SECONDS, Machine
+from target.testing.linux.launcher import Launcher
+from target.testing.linux.limits import check_landlock, choose_memory_directory
+from target.testing.linux.machine import BOOT_SECONDS
 from target.testing.linux.routes import Routes
 from target.testing.linux.switch import MTU, Switch
 
 DEFAULT_MEMORY = "512MiB"
-UNCONFINED_VARIABLE = "PAIRVOL_LINUX_WITHOUT_LANDLOCK"
 _MIN_MEMORY_BYTES = 128 << 20
 _MAX_HOSTS = 100
 _FIRST_ADDRESS = 101
 _HOST_NAME = re.compile(r"(?!localhost$)[a-z]([a-z0-9-]{0,30}[a-z0-9])?")
-_SHARED_MEMORY = "/dev/shm"  # noqa: S108 - a private directory is made in it
 _REMOVE_AT_END_OF_INPUT = 'read -r _; chmod -R u+rwx -- "$1"; rm -rf -- "$1"'
 
 
 class LinuxHostFactory(Protocol):
     """The type of the fixture ``linux_host``: a function with the arguments of :meth:`LinuxNetwork.add_host`."""
 
-    def __call__(self, name: str | None = ..., *, packages: Sequence[str] = ..., memory: str = ...) -> LinuxHost: ...
+    def __call__(
+        self,
+        name: str | None = ...,
+        *,
+        packages: Sequence[str] = ...,
+        memory: str = ...,
+        kernel: KernelName = ...,
+        shared: Sequence[StrPath] | StrPath = ...,
+    ) -> LinuxHost: ...
 
 
 class LinuxNetwork:
@@ -55,7 +67,6 @@ class LinuxNetwork:
         self._progress = progress
         self._addresses: dict[str, str] = {}
         self._routes: dict[str, Routes] = {}
-        self._machines: dict[str, Machine] = {}
         self._lock = threading.Lock()
         self._switch: Switch | None = None  # the first guest brings the program of its uplink
 
@@ -74,25 +85,36 @@ class LinuxNetwork:
 
     def close(self) -> None:
         """Kill all hosts, and delete their files. May be called more than once."""
-        for machine in self._machines.values():
-            machine.kill()
+        for host in self.hosts:
+            host.discard()
         self._exit_stack.close()
 
     def add_host(
-        self, name: str | None = None, *, packages: Sequence[str] = (), memory: str = DEFAULT_MEMORY
+        self,
+        name: str | None = None,
+        *,
+        packages: Sequence[str] = (),
+        memory: str = DEFAULT_MEMORY,
+        kernel: KernelName = USER_MODE,
+        shared: Sequence[StrPath] | StrPath = (),
     ) -> LinuxHost:
         """Start a host, by default ``host1``, ``host2`` and so on. Return without waiting for its boot.
 
-        ``packages`` names further Debian packages. ``memory`` is a limit; a host takes only what it uses.
+        - ``packages``: further Debian packages.
+        - ``memory``: a limit; a host takes only what it uses.
+        - ``kernel``: ``"debian"``, or the path of a kernel's image or build directory, to boot under QEMU.
+        - ``shared``: directories of this machine that the host can write, at the same paths.
+
         Raises UserError if an argument is invalid, if the download fails, or if this machine cannot contain a host.
         """
-        memory_bytes = parse_size(str(memory), "memory")
-        if memory_bytes < _MIN_MEMORY_BYTES:
-            raise UserError(f"memory={memory!r}: a host requires at least {_MIN_MEMORY_BYTES >> 20}MiB")
+        memory_bytes = parse_memory(memory, kernel)
+        shared_directories = resolve_shared(shared)
         if name is not None and not _HOST_NAME.fullmatch(name):
             raise UserError(f"{name!r} is no host name", fix="use at most 32 lower-case letters, digits and hyphens")
+        check_kernel(kernel)
         is_confined = check_landlock()
         guest = fetch_guest(packages, self._progress)
+        chosen_kernel = fetch_kernel(kernel, guest, self._progress)
 
         with self._lock:
             number = len(self._addresses)
@@ -107,32 +129,25 @@ class LinuxNetwork:
 
             directory = self._directory / str(number)
             directory.mkdir()
-            memory_directory = directory
-            if _fits_shared_memory(memory_bytes * (number + 1)):
-                memory_directory = self._exit_stack.enter_context(_private_directory(_SHARED_MEMORY))
-        recorder = Recorder(name, guest.summary)
+            memory_parent = choose_memory_directory(memory_bytes * (number + 1))
+            memory_directory = self._exit_stack.enter_context(_private_directory(memory_parent))
+            view = self._exit_stack.enter_context(HostView(expand_host_name(name)))
 
-        def boot(setup: str) -> Machine:
-            with switch.plug(routes.name) as card:
-                kernel = [
-                    *guest.prepare_boot(directory, setup),
-                    f"mem={memory_bytes >> 20}M",
-                    f"vec0:transport=fd,fd={card.fileno()},mtu={MTU},mac=52:54:00:00:00:{number + 1:02x}",
-                ]
-                # On one processor, the kernel and its processes hand over to each other much faster.
-                processors = sorted(os.sched_getaffinity(0))
-                processor = processors[(os.getpid() + number) % len(processors)]
-                writable = [str(directory), str(memory_directory)] if is_confined else []
-
-                def spawn(channels: list[str], **streams: Any) -> subprocess.Popen[bytes]:
-                    command = contain.build_command([*kernel, *channels], processor, writable)
-                    variables = {"TMPDIR": str(memory_directory), "HOME": str(directory)}
-                    return self._spawn(command, cwd=directory, env=variables, pass_fds=[card.fileno()], **streams)
-
-                machine = self._machines[routes.name] = Machine(spawn, directory, recorder)
-                return machine
-
-        host = LinuxHost(routes, directory, boot, recorder)
+        launcher = Launcher(
+            guest=guest,
+            kernel=chosen_kernel,
+            number=number,
+            directory=directory,
+            memory_bytes=memory_bytes,
+            memory_directory=memory_directory,
+            shared=shared_directories,
+            working_directory=os.getcwd(),
+            is_confined=is_confined,
+            recorder=Recorder(name, guest.summarize(chosen_kernel.version)),
+            spawn=self._spawn,
+            plug=partial(switch.plug, name, view),
+        )
+        host = LinuxHost(routes, launcher, self._thread)
         self.hosts.append(host)
         return host
 
@@ -141,7 +156,13 @@ class LinuxNetwork:
         return self._thread.call(lambda: subprocess.Popen(command, start_new_session=True, **options))  # noqa: S603 - our own programs
 
     def _start_switch(self, guest: Guest) -> Switch:
-        command = [*guest.slirp, "--target-type=bess", f"--mtu={MTU}", "--disable-dns", "uplink"]
+        command = [
+            *load_program(guest.programs, "usr/bin/slirp4netns"),
+            "--target-type=bess",
+            f"--mtu={MTU}",
+            "--disable-dns",
+            "uplink",
+        ]
         log = self._directory / "uplink.log"
         with log.open("wb") as output:
             streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
@@ -161,30 +182,37 @@ class LinuxNetwork:
         return address in self._routes[name].list_reachable()
 
 
-def check_landlock() -> bool:
-    """Return True if Landlock can protect this machine's files. Raises UserError unless the user does without."""
-    if sys.platform != "linux" or contain.has_landlock():  # the download explains other systems
-        return True
-    if os.environ.get(UNCONFINED_VARIABLE) == "1":
-        return False
-    raise UserError(
-        "a Linux host could write to your files, because this machine lacks Landlock of Linux 6.2 or later",
-        fix=f"enable Landlock, or set {UNCONFINED_VARIABLE}=1 to accept that",
-    )
+def parse_memory(memory: str, kernel: KernelName) -> int:
+    """Return the bytes of a host's memory. Raises UserError."""
+    size_bytes = parse_size(str(memory), "memory")
+    min_bytes = _MIN_MEMORY_BYTES * (1 if kernel == USER_MODE else 2)
+    if size_bytes < min_bytes:
+        raise UserError(f"memory={memory!r}: a host with this kernel requires at least {min_bytes >> 20}MiB")
+    return size_bytes
 
 
-def _fits_shared_memory(size_bytes: int) -> bool:
-    """Return True if /dev/shm can hold a host's memory. That of a container is small, and forbids execution."""
-    if not os.access(_SHARED_MEMORY, os.W_OK):
-        return False
-    status = os.statvfs(_SHARED_MEMORY)
-    return not status.f_flag & os.ST_NOEXEC and status.f_bavail * status.f_frsize >= size_bytes
+def resolve_shared(shared: Sequence[StrPath] | StrPath) -> list[Path]:
+    """Return the real paths of the directories that a host may write. Raises UserError."""
+    names = list(shared) if isinstance(shared, Iterable) and not isinstance(shared, str) else [shared]
+    if not all(name and isinstance(name, str | os.PathLike) for name in names):
+        raise UserError(f"cannot share {shared!r}", fix="give the paths of directories")
+
+    paths = [Path(name).resolve() for name in names]
+    for path in paths:
+        if not path.is_dir():
+            raise UserError(f"cannot share {path}, which is no directory", fix="create it first")
+        if str(path) in (*SYSTEM_DIRECTORIES, *TEMPORARY_DIRECTORIES):  # systemd cleans the latter at each boot
+            raise UserError(f"cannot share {path}, because the host needs its own", fix="share a directory in it")
+    return paths
 
 
 @contextmanager
-def _private_directory(parent: str | None) -> Iterator[Path]:
+def _private_directory(parent: Path | None) -> Iterator[Path]:
     """Yield a new directory. Another process removes it after the block, or as soon as this process has died."""
-    directory = tempfile.mkdtemp(prefix="pairvol-linux-", dir=parent)
+    try:
+        directory = os.path.realpath(tempfile.mkdtemp(prefix="pairvol-linux-", dir=parent))
+    except OSError as error:
+        raise UserError(f"cannot create the files of a Linux host: {error}", fix="make room, or set TMPDIR") from None
     command = ["/bin/sh", "-c", _REMOVE_AT_END_OF_INPUT, "pairvol-linux", directory]
     with subprocess.Popen(  # noqa: S603 - a fixed script
         command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True

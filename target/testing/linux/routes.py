@@ -1,7 +1,8 @@
 """What one Linux host may reach, and the commands with which its kernel finds the way. [IO]
 
 A fixture's URL has an address such as 127.0.0.1:40123. A rule in the host sends just that port to the uplink, so URLs
-and setup scripts work unchanged, and the host keeps its own loopback. The rules only route; the switch decides.
+work unchanged, and the host keeps its own loopback. The storage network is behind the uplink too. The rules only
+route; the switch decides.
 """
 
 import socket
@@ -10,13 +11,15 @@ from functools import cache
 
 from storage_model.errors import UserError
 from storage_model.options.address import ISCSI_PORT, Address, is_wildcard_address, parse_address
+from target.emulator.storage_network import SUBNET, get_alias, get_portal
 from target.testing.addresses import list_addresses
 from target.testing.array import IscsiArray, Port
-from target.testing.linux.switch import GATEWAY
+from target.testing.linux.switch import GATEWAY, MTU
 
 _DEFAULT_PORTS = {"iscsi": ISCSI_PORT, "http": 80, "https": 443, "mqtt": 1883}
 # The host's own connections get ports above those of the fixtures, or a rule could take a reply on its loopback.
 _SETUP = """
+[ ! -e /sys/class/net/eth0 ] || ip link set eth0 name vec0
 echo 1 >/proc/sys/net/ipv4/conf/vec0/route_localnet
 echo 1 >/proc/sys/net/ipv4/conf/vec0/accept_local
 echo 61000 65535 >/proc/sys/net/ipv4/ip_local_port_range
@@ -44,14 +47,15 @@ class Routes:
         self._allowed.update([address for address in addresses if address.host not in hosts])
 
     def admit_portal(self, portal: Address) -> Address:
-        """Return the IPv4 address of ``portal``, and allow it unless it is a fixture's. Raises UserError.
+        """Return the IPv4 address of ``portal`` in the host, and allow it unless it is a fixture's. Raises UserError.
 
         Another program may get the port of a fixture that has ended, and iscsid would log in there.
         """
         address = resolve(Address(self._hosts.get(portal.host, portal.host), portal.port))
+        address = get_portal(address) or address
         if address not in self.list_reachable():
             self.allow(address)
-        return address
+        return get_alias(address)
 
     def list_reachable(self) -> set[Address]:
         return self._allowed.union(_resolve_all(list_addresses()))
@@ -76,7 +80,8 @@ class Routes:
         return _SETUP + self._take_script(
             "link set lo up",
             f"address add {self.address}/24 dev vec0",
-            "link set vec0 up",
+            f"link set vec0 mtu {MTU} up",
+            f"route add {SUBNET} via {GATEWAY}",
             "rule add pref 2 lookup local",
             "rule delete pref 0",
             f"route add default via {GATEWAY} src {self.address} table 100",
@@ -111,7 +116,8 @@ def find_addresses(server: IscsiArray | Port | str) -> list[Address]:
 
     scheme, separator, rest = server.partition("://")
     location = rest.rpartition("@")[2].partition("/")[0] if separator else server
-    return [resolve(parse_address(location, "server", _DEFAULT_PORTS.get(scheme)))]
+    address = resolve(parse_address(location, "server", _DEFAULT_PORTS.get(scheme)))
+    return [get_portal(address) or address]
 
 
 @cache

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import signal
 import subprocess
 import threading
@@ -22,9 +23,14 @@ class ToolFailed(GuestUnavailable):
 
     def __init__(self, program: str, output: str) -> None:
         self.output = output
-        lines = output.splitlines()
+        lines = hide_accounts(output).splitlines()
         errors = [line for line in lines if line.startswith(("E: ", "W: GPG")) or "Depends: " in line]
         super().__init__(f"{program}: {' '.join(' '.join((errors or lines)[-_SHOWN_LINES:]).split())}", fix="")
+
+
+def hide_accounts(text: str) -> str:
+    """Return ``text`` without the user and the password of its URLs."""
+    return re.sub(r"(?<=://)[^/\s]*@", "", text)
 
 
 def run_tool(

@@ -52,6 +52,12 @@ def test_corosync_conf_is_that_of_the_page():
     assert own == read_from_page("/etc/corosync/corosync.conf")
 
 
+@pytest.mark.parametrize("has_quorum_disk", [True, False])
+def test_corosync_conf_of_three_nodes_lacks_the_settings_for_two(has_quorum_disk):
+    text = format_corosync_conf({name: name for name in "abc"}, has_quorum_disk=has_quorum_disk)
+    assert "nodeid: 3" in text and "consensus" not in text and "two_node" not in text
+
+
 def test_corosync_conf_for_other_fencing_has_the_changes_for_stonith():
     own = list_statements(format_corosync_conf(ADDRESSES, has_quorum_disk=False))
     expected = [line for line in read_from_page("/etc/corosync/corosync.conf") if line[0] != "consensus:"]

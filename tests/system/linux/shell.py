@@ -16,7 +16,7 @@ _TIMEOUT_SECONDS = 600.0
 class Shell:
     """A test's shell in ``host``. ``variables`` are in the environment of each script.
 
-    udev is stopped, because its probes would consume the unit attentions and the faults that the tests expect.
+    udev and multipathd are stopped, because their probes would consume the tests' unit attentions and faults.
     """
 
     def __init__(self, host: LinuxHost) -> None:

@@ -38,7 +38,7 @@ def _list_unexpected(share: Path, disk: str, kind: str, view: str) -> list[str]:
 def test_real_dumps_load_and_lio_accepts_chap(new_shell, tmp_path: Path) -> None:
     shell, share = new_shell(), tmp_path
     shell(". device_dumps.sh")
-    shell.host.copy_out("/tmp/dumps", share)
+    shell.host.copy_out("/tmp/dumps", share / "dumps")
     capture = "pairvol capture iscsi://127.0.0.1:3262/$NAME_PREFIX:chap/1 --chap-user user --chap-secret-env SECRET"
     (share / "chap.toml").write_text(shell(capture, SECRET="a-secret-of-16-b"))
     lio = load_device_profile(f"{share}/chap.toml", "")
@@ -56,7 +56,7 @@ def test_real_dumps_load_and_lio_accepts_chap(new_shell, tmp_path: Path) -> None
 async def test_linux_sees_the_same_disk(new_shell, tmp_path: Path) -> None:
     shell, share = new_shell(), tmp_path / "share"
     shell(". device_profiles.sh")
-    shell.host.copy_out("/share", tmp_path)
+    shell.host.copy_out("/share", share)
     profiles = {(disk, "shipped"): disk for disk in DISKS}
     profiles |= {(disk, "kept"): f"{share}/{disk}.kept.toml" for disk in (*DISKS, "tgt_thin", "lio_thin")}
     volumes = [f"--volume=8M,emulate={profile}" for profile in profiles.values()]
@@ -67,6 +67,6 @@ async def test_linux_sees_the_same_disk(new_shell, tmp_path: Path) -> None:
         for lun, name in enumerate(map(".".join, profiles)):
             shell(f"start_udev; . describe.sh; describe $(disk_of plain {lun}) {name}")
         shell("no_errors_in_kernel_log; logout plain")
-    shell.host.copy_out("/share", tmp_path)
+    shell.host.copy_out("/share", share)
     views = ("kernel", "multipath", "sg_inq", "sg_vpd", "sg_opcodes")
     assert [line for each in profiles for view in views for line in _list_unexpected(share, *each, view)] == []

@@ -9,7 +9,7 @@ import pytest
 
 from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.processes import running
-from target.testing.linux.host import CommandFailed
+from target.testing.linux.commands import CommandFailed
 from tests.support.management import reattach
 from tests.system.linux.linux_array import BLOCKS_4096, DATA, GROWING, TARGET, UNITS, LinuxArray
 from tests.system.linux.logins import CHAP, DATA_DIGEST, HEADER, LOGINS, MUTUAL, describe_login

@@ -46,7 +46,8 @@ from target.testing.array import IscsiArray, Port, Snapshot, VolumeData
 from target.testing.crash_states import CrashState, RecordedWrite, WriteLog
 from target.testing.faults import InjectedFault, UnusedFaultWarning
 from target.testing.linux.cluster import ClusterFailed, LinuxCluster, LinuxClusterFactory
-from target.testing.linux.host import CommandFailed, LinuxHost
+from target.testing.linux.commands import CommandFailed
+from target.testing.linux.host import LinuxHost
 from target.testing.linux.network import LinuxHostFactory, LinuxNetwork
 from target.testing.network import Link, Witness, running_witness
 from target.testing.report import Report

@@ -4,7 +4,10 @@ import os
 import platform
 import subprocess
 import threading
+from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
@@ -17,6 +20,7 @@ from target.testing.linux.guest import Guest
 @pytest.fixture(autouse=True)
 def _empty_cache(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setenv("PAIRVOL_LINUX_WITHOUT_LANDLOCK", "1")  # which applies only if the machine lacks it
     for name in ("MIRROR", "KEYRING", "SUITE"):
         monkeypatch.delenv(f"PAIRVOL_DEBIAN_{name}", raising=False)
 
@@ -83,10 +87,12 @@ FINISHED = r"printf 'Package: sbd\n\n' >status"
 def install(tmp_path, *lines):
     """Install with a kernel that is the shell script ``lines``."""
     guest, work = Guest(tmp_path, "trixie", (), {}), tmp_path / "work"
-    for directory in guest.kernel.parent, work, fetch.cache_directory():
+    (tmp_path / "versions").write_text("user-mode-linux 1")
+    kernel = tmp_path / "usr/bin/linux.uml"
+    for directory in kernel.parent, tmp_path / "usr/lib/uml/modules/1", work, fetch.cache_directory():
         directory.mkdir(parents=True)
-    guest.kernel.write_text("\n".join(["#!/bin/sh", *lines]))
-    guest.kernel.chmod(0o755)
+    kernel.write_text("\n".join(["#!/bin/sh", *lines]))
+    kernel.chmod(0o755)
     fetch._install(guest, work, [], print)
 
 
@@ -215,6 +221,36 @@ def test_mirror_with_another_key_is_refused(debian_machine, tmp_path, tmp_path_f
     monkeypatch.setenv(debian.MIRROR_VARIABLE, other.url)
     with pytest.raises(GuestUnavailable, match=f"is not signed.*{debian.KEYRING_VARIABLE}"):
         fetch_file(tmp_path)
+
+
+@pytest.mark.parametrize("is_variable", [True, False])
+def test_password_of_a_mirror_is_used_but_neither_stored_nor_shown(
+    archive, use_sources, tmp_path, monkeypatch, is_variable
+):
+    class Handler(SimpleHTTPRequestHandler):
+        def do_GET(self):
+            if self.headers["Authorization"] == f"Basic {b64encode(b'user:hunter2').decode()}":
+                return super().do_GET()
+            return self.send_error(401)
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(Handler, directory=archive.directory)) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        archive.url = f"http://user:hunter2@127.0.0.1:{server.server_port}"
+        use_sources(archive)
+        monkeypatch.setenv("no_proxy", "127.0.0.1")
+        monkeypatch.setenv(debian.KEYRING_VARIABLE, str(archive.keyring))
+        if is_variable:
+            monkeypatch.setenv(debian.MIRROR_VARIABLE, archive.url)
+        assert fetch_file(tmp_path) == "content"
+
+        (archive.directory / "sbd.deb").unlink()
+        with pytest.raises(GuestUnavailable, match="404") as failure:
+            fetch_file(tmp_path)
+        server.shutdown()
+
+    assert "hunter2" not in str(failure.value)
+    for path in (tmp_path / "a cache").rglob("*"):
+        assert "hunter2" not in path.name and (path.is_dir() or b"hunter2" not in path.read_bytes()), path
 
 
 def test_cached_lists_are_replaced_after_a_release_of_debian(archive, debian_machine, tmp_path):

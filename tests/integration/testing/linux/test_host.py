@@ -78,6 +78,8 @@ def test_failure_names_the_host_the_status_and_the_output(host):
     assert host.run("kill -TERM $$", check=False).returncode == -15
     missing = host.run(["no-such-program"], check=False)
     assert (missing.returncode, missing.stderr) == (127, "no-such-program: No such file or directory\n")
+    with pytest.raises(CommandFailed, match=r"exit 126\n/missing: No such file or directory$"):
+        host.run("ls", cwd="/missing")
 
 
 def test_failure_of_a_script_in_a_list_is_readable(host):
@@ -139,7 +141,7 @@ def test_copy_of_a_dot_copies_the_contents_of_the_directory(host, tmp_path, monk
     host.copy_out("/srv/dot/.", tmp_path / "back")
     assert sorted(os.listdir(tmp_path / "back")) == ["first", "second"]
     host.copy_out("/srv/dot/", tmp_path)
-    assert (tmp_path / "dot/first").read_text() == "first"
+    assert (tmp_path / "first").read_text() == "first"
 
 
 def test_attach_uses_chap_and_finds_a_later_lun(iscsi_array_factory, host, attach):
@@ -161,6 +163,82 @@ def test_attach_uses_chap_and_finds_a_later_lun(iscsi_array_factory, host, attac
     assert host.run(["blockdev", "--getsize64", attach(url[:-1] + "1")]).stdout == f"{8 << 20}\n"
     with pytest.raises(UserError, match="different volumes"):
         attach(url, url[:-1] + "1")
+
+
+@pytest.mark.parametrize("ports", [1, 2])
+def test_attach_returns_the_volume_that_the_url_names_now(iscsi_array_factory, host, attach, ports):
+    array = iscsi_array_factory(ports=ports)
+    old = array.add_volume("8M")
+    urls = [f"{port.url[:-1]}{old.lun}" for port in array.ports]
+    attach(*urls)
+    array.remove_volume(old.lun)
+    new = array.add_volume("16M", lun=old.lun)
+    new.write(0, b"new".ljust(512))
+    disk = attach(*urls)
+    assert host.run(f"blockdev --getsize64 {disk}; head -c 3 {disk}").stdout == f"{16 << 20}\nnew"
+
+    # Neither a growth nor a failed INQUIRY costs the host a disk that it uses.
+    host.run(f"mkfs.ext4 -q {disk}; mount {disk} /mnt")
+    array.resize("32M", lun=new.lun)
+    with array.fail(on="inquiry"):
+        assert attach(*urls) == disk
+    assert attach(*urls) == disk
+    assert host.run(f"touch /mnt/file; umount /mnt; blockdev --getsize64 {disk}").stdout == f"{32 << 20}\n"
+
+    array.remove_volume(new.lun)
+    with pytest.raises(UserError, match="has no LUN 1"):
+        attach(*urls)
+
+
+def test_each_port_has_its_own_address_with_the_standard_port(iscsi_array_factory, host, attach):
+    array = iscsi_array_factory(ports=2)
+    portals = [host.portal(port) for port in array.ports]
+    addresses = [portal.removesuffix(":3260") for portal in portals]
+    assert len(set(addresses)) == 2 and ":" not in "".join(addresses) and host.portal(array) == portals[0]
+
+    def discover(address, *options):
+        output = host.run(["iscsiadm", "-m", "discovery", "-t", "st", "-p", address, *options]).stdout
+        return {line.partition(",")[0] for line in output.splitlines()[:2]}
+
+    assert discover(array.address) == {port.address for port in array.ports}
+    assert discover(addresses[1], "--login") == set(portals)
+    host.wait_until("multipath -ll | grep -c 'active ready' | grep -x 2")  # as for a CSI driver
+    assert attach(*(port.url for port in array.ports)).startswith("/dev/mapper/")
+    assert host.run("iscsiadm -m session | wc -l").stdout == "2\n"
+
+    host.cut(portals[0])
+    assert connect(host, portals[0], seconds=1) == connect(host, array.address, seconds=1) == SILENCE
+    host.restore()
+    host.run(["iscsiadm", "-m", "node", "-T", array.iqn, "-p", addresses[0], "--logout"])
+
+
+def test_attach_uses_a_session_at_the_usual_address(iscsi_array, host, attach):
+    host.run(["iscsiadm", "-m", "discovery", "-t", "st", "-p", iscsi_array.address, "--login"])
+    assert attach(iscsi_array.url).startswith("/dev/sd")
+    assert host.run("iscsiadm -m session | wc -l").stdout == "1\n"
+
+
+def test_attach_applies_multipath_settings_from_an_older_file(iscsi_array_factory, host, attach, tmp_path):
+    (tmp_path / "multipath.conf").write_text("defaults {\n find_multipaths yes\n max_polling_interval 77\n}\n")
+    os.utime(tmp_path / "multipath.conf", (0, 0))
+    host.copy_in(tmp_path / "multipath.conf", "/etc")
+    attach(*(port.url for port in iscsi_array_factory(ports=2).ports))
+    assert "max_polling_interval 77" in host.run("multipathd show config").stdout
+
+
+def test_setup_script_uses_the_addresses_of_the_sites(active_active_pair, host, attach):
+    sites = active_active_pair.a, active_active_pair.b
+    script = sites[0].pairvol("host", "add", host.initiator_name, "--volume", "data", "--script").stdout
+    try:
+        host.run(["sh"], input=script)
+        sessions = host.run("test -b /dev/pairvol/data; iscsiadm -m session").stdout
+        assert all(f"{host.portal(site)}," in sessions for site in sites), sessions
+    finally:
+        host.run("rm -f /etc/multipath/conf.d/*; multipathd reconfigure")
+    assert (
+        sites[0].address
+        in sites[0].pairvol("host", "add", "iqn.2026-11.org.example:a", "--volume", "data", "--script").stdout
+    )
 
 
 def test_attach_that_times_out_names_the_url(iscsi_array, host, attach):
@@ -264,6 +342,17 @@ def test_host_that_crashes_ends_its_command_with_the_panic(other):
         (lambda network, host: network.add_host("alpha"), "exists already"),
         (lambda network, host: network.add_host("a b"), "is no host name"),
         (lambda network, host: network.add_host(memory="1M"), "at least 128MiB"),
+        (lambda network, host: network.add_host(memory="128M", kernel="debian"), "at least 256MiB"),
+        (lambda network, host: network.add_host(kernel="debain"), "there is no file .*; give user-mode, debian"),
+        (lambda network, host: network.add_host(kernel="README.md"), "is no bzImage"),
+        (lambda network, host: network.add_host(shared=["README.md"]), "is no directory"),
+        (lambda network, host: network.add_host(shared="/etc"), "needs its own"),
+        (lambda network, host: network.add_host(shared="/var/tmp"), "needs its own"),
+        (lambda network, host: network.add_host(shared=""), "give the paths"),
+        (lambda network, host: network.add_host(shared=None), "give the paths"),
+        (lambda network, host: network.add_host(kernel=None), "give user-mode, debian"),
+        (lambda network, host: host.forward(0), "from 1 to 65535"),
+        (lambda network, host: host.run("true", env={"A": 1}), "variable A is no string"),
         (lambda network, host: host.run([]), "empty list"),
         (lambda network, host: host.run("echo \0"), "NUL"),
         (lambda network, host: host.attach(), "one URL or several"),

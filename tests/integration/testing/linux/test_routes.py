@@ -1,6 +1,7 @@
 """The addresses that a Linux host may reach, and the names that it knows."""
 
 from storage_model.options.address import Address
+from target.emulator.storage_network import get_alias
 from target.testing.addresses import publishing
 from target.testing.linux.routes import Routes
 
@@ -10,7 +11,7 @@ HOSTS = {"alpha": "10.0.2.101", "beta": "10.0.2.102"}
 def test_attached_fixture_is_unreachable_after_its_end():
     routes, address = Routes("alpha", HOSTS, set()), Address("127.0.0.1", 40123)
     with publishing(address, object()):
-        assert routes.admit_portal(address) == address
+        assert routes.admit_portal(address) == get_alias(address) != address
     assert address not in routes.list_reachable()
 
 

@@ -138,7 +138,7 @@ log_in_to_both_sites() {
 
 begin_test() {
     mkdir -p /m
-    systemctl stop 'systemd-udevd*'
+    systemctl stop 'systemd-udevd*' 'multipathd*'
     dmesg --clear
 }
 
