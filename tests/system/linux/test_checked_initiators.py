@@ -119,7 +119,8 @@ async def test_ovmf_copies_a_file(
             "-fw_cfg", "name=opt/org.tianocore/ISCSISupport,string=y", seconds=120,
         )  # fmt: skip
         found = summarize(array)
-        longest = max(each.blocks or 0 for each in array.commands if each.name == "WRITE(10)")
-        assert longest * 512 <= SMALL_BURSTS["FirstBurstLength"]  # longer writes fail before they reach the LU
+        writes = [each for each in array.commands if each.name == "WRITE(10)"]
+        outcomes = {(each.blocks * 512 <= SMALL_BURSTS["FirstBurstLength"], each.status == 0) for each in writes}
+        assert outcomes == {(True, True), (False, False)}  # exactly the longer writes fail
     assert await run_tool("mtype", "-i", str(disk), "::copy") == data.read_text()
     assert found == {"first-burst unsolicited", *(["unused-field NSG"] if chap else [])}
