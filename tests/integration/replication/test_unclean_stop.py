@@ -28,6 +28,20 @@ async def log_in(site):
     return session
 
 
+async def take_a_content_sample(sites):
+    """Let the primary sample other data at a clean stop. Until it has a sample, it flushes soon after each write."""
+    await wait_for_health(sites.berlin, is_healthy)
+    session = await log_in(sites.berlin)
+    assert (await session.execute(0, write_cdb(4096, 8), b"s" * 4096)).status == ScsiStatus.GOOD
+    session.close()
+
+    for site in sites.paris, sites.berlin:  # in this order, the primary cannot hand over
+        await site.stop()
+    for site in sites.berlin, sites.paris:
+        await site.start()
+    await wait_for_health(sites.berlin, is_healthy)
+
+
 @contextmanager
 def losing_the_cache(directory):
     """Lose all writes of the block, and mount the file system again.
@@ -41,6 +55,8 @@ def losing_the_cache(directory):
 
     shut_down_file_system(directory)
     subprocess.run(["umount", directory], check=True)
+    directory.rmdir()  # detaches the copies of the mount in the namespaces of other tests
+    directory.mkdir()
     device.write_bytes(content)
     subprocess.run(["mount", device, directory], check=True)
 
@@ -54,7 +70,7 @@ async def test_remounted_primary_gets_its_cached_writes_back_from_the_secondary(
         for command in (("volume", "add", "db", "4M", *options), ("host", "add", HOST, "--no-chap", "--volume", "db")):
             result = await berlin.cli(*command)
             assert result.status == 0, result.error
-        await wait_for_health(berlin, is_healthy)
+        await take_a_content_sample(sites)
         session = await log_in(berlin)
         assert (await session.execute(0, write_cdb(0, BLOCKS), b"o" * len(DATA))).status == ScsiStatus.GOOD
 
