@@ -134,7 +134,7 @@ def test_shell_opens_at_the_prompt_of_the_debugger(tmp_path):
     with subprocess.Popen(command, cwd=tmp_path, env={**os.environ, "TERM": "dumb"}, **streams) as run:
         try:
             type_and_expect("", r"\(Pdb\) ")
-            type_and_expect("print('status', host.shell())\r", "root@host1")
+            type_and_expect("print('status', host.shell())\r", "# $")
             type_and_expect("cat /root/note; tty\r", r"the state\s+/dev/pts/")
             type_and_expect("exit 5\r", r"status 5\s+.*\(Pdb\) ")
             type_and_expect("quit\r", "1 failed")
