@@ -216,7 +216,7 @@ class _Connection:
         """Try each address at which a service may listen alone."""
         for host in "127.0.0.1", socket.gethostname(), "::1":
             with suppress(OSError):
-                connected = socket.create_connection((host.encode(), port))  # type: ignore[arg-type]
+                connected = socket.create_connection((host, port))
                 connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 self._socket.close()
                 self._socket = connected

@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UserError
-from target.testing.linux.cache import Progress, build_once, cache_directory, name_entry, read_versions, write_versions
+from target.testing.linux.cache import Progress, build_once, cache_directory, name_entry, read_versions
 from target.testing.linux.debian import STABLE_SUITE, name_mirror, open_suite
 from target.testing.linux.guest import Guest, load_program
 from target.testing.linux.kernel import Kernel, UserModeKernel
@@ -136,7 +136,6 @@ def _build_debian_kernel(suite: str, programs: Path, progress: Progress, tree: P
     # The other dependencies build an initramfs.
     versions = {name: each for name, each in apt.resolve([_DEBIAN_PACKAGE]).items() if name.startswith("linux-")}
     apt.unpack(versions, tree, progress)
-    write_versions(tree, versions)
 
     # These steps replace the package's installation script.
     (modules,) = (tree / "usr/lib/modules").iterdir()

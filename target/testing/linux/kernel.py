@@ -8,6 +8,8 @@ from typing import Protocol
 from target.testing.linux.guest import DISK
 from target.testing.linux.switch import MTU
 
+BOOT_SECONDS = 180.0
+"""The limit for a boot of User-Mode Linux on a very busy machine."""
 COMMON_OPTIONS = ("security=none", "audit=0", "quiet")
 _USER_MODE_OPTIONS = ("ro", "init=/init", "seccomp=auto", "uml_dir=.", "noreboot", *COMMON_OPTIONS)
 _NO_LEGACY_TERMINALS = "pty.legacy_count=0"  # as in Debian's kernel; udev would take seconds for the 512 devices
@@ -35,6 +37,8 @@ class Kernel(Protocol):
 
     @property
     def version(self) -> str: ...
+    @property
+    def boot_seconds(self) -> float: ...
     @property
     def modules(self) -> Path:
         """The directory that becomes ``/usr/lib/modules/RELEASE``."""
@@ -65,6 +69,7 @@ class UserModeKernel:
     programs: Path
     version: str
 
+    boot_seconds = BOOT_SECONDS
     file_servers = ("live",)
     devices = ()
     config = None

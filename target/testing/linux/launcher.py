@@ -77,7 +77,8 @@ class Launcher:
             hardware = Hardware(self.directory, self.guest.disks, self.memory_bytes, card.fileno(), mac_address)
             writable = [self.directory, self.memory_directory, *map(Path, self.kernel.devices)]
             start = partial(self._start, self.kernel.build_command(hardware), writable, pass_fds=[card.fileno()])
-            return Machine(start, self.directory, self.recorder, self._check_limits, stack.pop_all().close)
+            clean_up = stack.pop_all().close
+            return Machine(start, self.directory, self.recorder, self.kernel.boot_seconds, self._check_limits, clean_up)
 
     def take_deleted_paths(self) -> list[str]:
         """Return the paths of the live files that the host knows, and that were deleted since the last call.

@@ -11,10 +11,10 @@ import subprocess
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
@@ -24,8 +24,6 @@ from target.testing.linux.debian import DRIFT_FIX
 from target.testing.linux.journal import Recorder
 from target.testing.report_lines import Weight
 
-BOOT_SECONDS = 600.0
-"""The limit for an emulated boot on a very busy machine."""
 _CONSOLE_LINES = 12
 _PIPE_BYTES = 65536
 _TERMINAL_CONTROL = re.compile(r"\x1b(\[[^a-zA-Z]*.|\][^\a\\]*.)")
@@ -45,9 +43,6 @@ class Request:
     variables: Mapping[str, str] = field(default_factory=dict)
     on_terminal: Sequence[int] = ()
     window: bytes = b""
-
-    def with_terminal(self, streams: Iterable[int], window: bytes) -> Request:
-        return replace(self, on_terminal=list(streams), window=window)
 
     def encode(self) -> bytes:
         """Return the data of the frame START. Raises UserError for text that no process can get."""
@@ -122,9 +117,11 @@ class Machine:
         spawn: Callable[..., subprocess.Popen[bytes]],
         directory: Path,
         recorder: Recorder,
+        boot_seconds: float,
         check_limits: Callable[[int | None], None],
         clean_up: Callable[[], None],
     ) -> None:
+        self._boot_seconds = boot_seconds
         self._check_limits = check_limits
         self._clean_up = clean_up
         self._exceeded_limit: UserError | None = None
@@ -160,8 +157,9 @@ class Machine:
 
     def wait_for_boot(self) -> None:
         """Return when the agent is ready. Raises UserError if the kernel has ended, and TimeoutError."""
-        if not self._boot_ended.wait(BOOT_SECONDS):
-            raise TimeoutError(f"host {self._recorder.host}: no boot in {BOOT_SECONDS:g} s; {self._quote_console()}")
+        if not self._boot_ended.wait(self._boot_seconds):
+            problem = f"no boot in {self._boot_seconds:g} s"
+            raise TimeoutError(f"host {self._recorder.host}: {problem}; {self._quote_console()}")
         if not self.is_running:
             raise self.explain_end()
 

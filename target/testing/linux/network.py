@@ -26,9 +26,9 @@ from target.testing.linux.fetch_kernel import USER_MODE, KernelName, check_kerne
 from target.testing.linux.guest import SYSTEM_DIRECTORIES, TEMPORARY_DIRECTORIES, Guest, load_program
 from target.testing.linux.host import LinuxHost
 from target.testing.linux.journal import Recorder
+from target.testing.linux.kernel import BOOT_SECONDS
 from target.testing.linux.launcher import Launcher
 from target.testing.linux.limits import check_landlock, choose_memory_directory
-from target.testing.linux.machine import BOOT_SECONDS
 from target.testing.linux.routes import Routes
 from target.testing.linux.switch import MTU, Switch
 

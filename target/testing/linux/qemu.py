@@ -78,6 +78,7 @@ class QemuKernel:
     config: Path | None
     version: str
 
+    boot_seconds = 600.0  # an emulated boot takes a minute on an idle machine
     file_servers = ("live", "cached")
 
     @property

@@ -7,6 +7,7 @@ import termios
 import tty
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 
 from target.testing.linux import agent
@@ -22,7 +23,7 @@ def run_on_terminal(machine: Machine, request: Request, terminal: int) -> Comman
     write = partial(write_all, terminal)
 
     with passing_keys(terminal):
-        command = machine.start(request.with_terminal(range(3), window), write, write)
+        command = machine.start(replace(request, on_terminal=(0, 1, 2), window=window), write, write)
         # A thread that still waited for a key would take it from the debugger.
         while not command.ended.is_set():
             if select.select([terminal], [], [], _POLL_SECONDS)[0] and not command.ended.is_set():
