@@ -4,7 +4,7 @@ import re
 from datetime import UTC, datetime
 
 from target.catalog.retention import parse_retention
-from tests.system.linux.guide_machines import Command, list_commands
+from tests.support.page_commands import Command, list_commands
 
 
 def _parse_points(listing: Command) -> list[tuple[float, str]]:

@@ -26,8 +26,8 @@ import pytest
 from target.testing.harness.processes import ChildProcess, end_all, free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.managed_sites import ManagedSites
+from tests.support.page_commands import PLACEHOLDERS, Command, list_commands
 from tests.support.pages import ROOT, Block, Page, is_printed, page, pages
-from tests.system.linux.guide_machines import PLACEHOLDERS, Command, list_commands
 
 COMMAND_SECONDS = 120.0
 READY_SECONDS = 20.0

@@ -9,7 +9,7 @@ import pytest
 from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.processes import free_port
 from tests.support.managed_sites import run_module
-from tests.system.linux.guide_machines import list_commands
+from tests.support.page_commands import list_commands
 
 pytestmark = pytest.mark.system
 

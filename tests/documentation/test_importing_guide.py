@@ -18,7 +18,7 @@ import pytest
 from storage_model.errors import UserError
 from tests.support.backups import SECONDS, find_volume
 from tests.support.managed_sites import ManagedSites
-from tests.system.linux.guide_machines import Command, list_commands
+from tests.support.page_commands import Command, list_commands
 
 MIB = 1 << 20
 CHECKSUM, INFO, CHECK, *CONVERSION, ADDITION = list_commands("Import an image")

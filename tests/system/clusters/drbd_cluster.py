@@ -10,10 +10,10 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
+from tests.support.page_commands import list_commands
 from tests.system.clusters.quorum_cluster import EmptySites, Node, QuorumCluster, node_files
 from tests.system.clusters.sites import SITES
 from tests.system.linux.guest_files import run_tool
-from tests.system.linux.guide_machines import list_commands
 
 _DRBD_CONF = """\
 global { usage-count no; }

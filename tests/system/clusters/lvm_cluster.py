@@ -4,9 +4,9 @@ import re
 from functools import partial
 
 from tests.support.health_waits import wait_for_output
+from tests.support.page_commands import Command
 from tests.support.pages import find_section
 from tests.system.clusters.quorum_cluster import CLOSED_PATH_SECONDS, Node, QuorumCluster
-from tests.system.linux.guide_machines import Command
 
 _REPLACED_STATEMENTS = re.compile(r"^primitive files .*?^group shop .*?\n", re.MULTILINE | re.DOTALL)
 _IO_ERROR = re.compile(r"I/O error,? (on )?dev dm-|EXT4-fs error|XFS .*I/O error")

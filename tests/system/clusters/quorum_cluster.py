@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanag
 from pathlib import Path
 
 from target.testing.harness.waiting import wait_until
+from tests.support.page_commands import Command, list_commands
 from tests.support.pages import find_section
 from tests.system.clusters.cluster import GUEST_SCRIPTS
 from tests.system.clusters.records import Acknowledged, Disruption, active, measure, parse, parse_starts
@@ -18,7 +19,6 @@ from tests.system.clusters.sites import SITE_NAMES, SITES, ClusterSites
 from tests.system.linux.debian_testing import debian_testing
 from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import GuestFiles, guest_files, run_tool
-from tests.system.linux.guide_machines import Command, list_commands
 
 RECOVERY_SECONDS = 300.0
 LONG_FAULT_SECONDS = 40

@@ -14,6 +14,7 @@ import pytest
 from target.testing.harness.arrays import Shim
 from target.testing.harness.processes import running
 from target.testing.harness.waiting import wait_until
+from tests.support.page_commands import PLACEHOLDERS
 from tests.system.clusters.quorum_cluster import (
     LONG_FAULT_SECONDS,
     RECOVERY_SECONDS,
@@ -23,7 +24,7 @@ from tests.system.clusters.quorum_cluster import (
 )
 from tests.system.clusters.records import measure, missing, parse, parse_errors
 from tests.system.clusters.sites import ClusterSites, address
-from tests.system.linux.guide_machines import PLACEHOLDERS, HostMachine
+from tests.system.linux.guide_machines import HostMachine
 
 pytestmark = pytest.mark.system
 

@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
+from tests.support.page_commands import PLACEHOLDERS
 from tests.system.clusters.quorum_cluster import Node
 from tests.system.clusters.two_machines import empty_machines
-from tests.system.linux.guide_machines import PLACEHOLDERS
 
 pytestmark = [pytest.mark.system, pytest.mark.asyncio(loop_scope="module")]
 

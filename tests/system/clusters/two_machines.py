@@ -7,9 +7,10 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 from target.testing.harness.processes import ProcessResult
+from tests.support.page_commands import PLACEHOLDERS, list_commands
 from tests.system.clusters.quorum_cluster import SERVER_PACKAGES, EmptySites, Node, QuorumCluster, node_files
 from tests.system.clusters.sites import SITES
-from tests.system.linux.guide_machines import PLACEHOLDERS, WITNESS_ADDRESS, list_commands
+from tests.system.linux.guide_machines import WITNESS_ADDRESS
 
 
 class SitesOnNodes(EmptySites):

@@ -9,12 +9,12 @@ from contextlib import AsyncExitStack
 import pytest
 import pytest_asyncio
 
+from tests.support.page_commands import PLACEHOLDERS, list_commands
 from tests.support.pages import page
 from tests.system.clusters.lvm_cluster import until_attached
 from tests.system.clusters.quorum_cluster import SERVER_PACKAGES, EmptySites, Node, node_files
 from tests.system.clusters.sites import SITES, ClusterSites, address
 from tests.system.linux.guest import StepFailed
-from tests.system.linux.guide_machines import PLACEHOLDERS, list_commands
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 

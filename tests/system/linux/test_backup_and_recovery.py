@@ -13,16 +13,9 @@ from pathlib import Path
 import pytest
 
 from target.testing.harness.waiting import wait_until
+from tests.support.page_commands import PLACEHOLDERS, Command, list_commands, parse_setup_line
 from tests.system.linux.guest_files import GuestFiles
-from tests.system.linux.guide_machines import (
-    PLACEHOLDERS,
-    ArrayMachine,
-    Command,
-    GuideMachines,
-    HostMachine,
-    list_commands,
-    parse_setup_line,
-)
+from tests.system.linux.guide_machines import ArrayMachine, GuideMachines, HostMachine
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 

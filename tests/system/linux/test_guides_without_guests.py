@@ -12,7 +12,8 @@ import pytest
 from target.management.setup.witness_service import WitnessDirectory
 from target.testing.harness.processes import ChildProcess
 from tests.support.health_waits import wait_for_output
-from tests.system.linux.guide_machines import PLACEHOLDERS, ArrayMachine, Command, GuideMachines, list_commands
+from tests.support.page_commands import PLACEHOLDERS, Command, list_commands
+from tests.system.linux.guide_machines import ArrayMachine, GuideMachines
 
 pytestmark = pytest.mark.slow
 

@@ -10,15 +10,10 @@ from tempfile import mkdtemp
 import pytest
 
 from target.testing.harness.waiting import wait_until
+from tests.support.page_commands import PLACEHOLDERS, list_commands
 from tests.support.pages import find_section
 from tests.system.linux.guest_files import GuestFiles
-from tests.system.linux.guide_machines import (
-    PLACEHOLDERS,
-    ArrayMachine,
-    GuideMachines,
-    HostMachine,
-    list_commands,
-)
+from tests.system.linux.guide_machines import ArrayMachine, GuideMachines, HostMachine
 
 pytestmark = pytest.mark.slow
 

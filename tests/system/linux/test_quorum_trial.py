@@ -11,9 +11,10 @@ import pytest
 
 from target.testing.harness.processes import ChildProcess
 from target.testing.harness.waiting import wait_until
+from tests.support.page_commands import list_commands
 from tests.support.pages import is_printed, page
 from tests.system.linux.guest_files import GuestFiles
-from tests.system.linux.guide_machines import GuideMachines, HostMachine, list_commands
+from tests.system.linux.guide_machines import GuideMachines, HostMachine
 
 pytestmark = pytest.mark.slow
 

@@ -14,17 +14,12 @@ from pathlib import Path
 import pytest
 
 from target.testing.harness.waiting import wait_until
+from tests.support.page_commands import PLACEHOLDERS, Command, list_commands, parse_setup_line
 from tests.support.pages import find_section
 from tests.system.clusters.records import missing
 from tests.system.linux.failing_disk import failing_disk
 from tests.system.linux.guest_files import GuestFiles
-from tests.system.linux.guide_machines import (
-    PLACEHOLDERS,
-    Command,
-    GuideMachines,
-    list_commands,
-    parse_setup_line,
-)
+from tests.system.linux.guide_machines import GuideMachines
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 

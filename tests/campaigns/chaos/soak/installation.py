@@ -10,12 +10,9 @@ from target.api.health_report import Health
 from target.api.protocol import JsonObject
 from tests.campaigns.chaos.journal import Journal
 from tests.campaigns.chaos.soak.records import RING_BYTES
+from tests.support.page_commands import PLACEHOLDERS
 from tests.system.linux.guest_files import GuestFiles
-from tests.system.linux.guide_machines import (
-    PLACEHOLDERS,
-    WITNESS_ADDRESS,
-    GuideMachines,
-)
+from tests.system.linux.guide_machines import WITNESS_ADDRESS, GuideMachines
 
 SITES = ("berlin", "paris")
 VAULT = "oslo"
