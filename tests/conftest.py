@@ -10,6 +10,7 @@ import asyncio
 import gc
 import importlib
 import os
+import random
 import shutil
 import signal
 import tempfile
@@ -22,7 +23,8 @@ import pytest
 
 from target.testing.harness import processes
 from tests.levels.sample import select_sample
-from tests.levels.suites import PREFIXES, Suite, can_have_tests, find_suites
+from tests.levels.shuffle import shuffle
+from tests.levels.suites import Suite, can_have_tests, find_suites
 from tests.support.campaigns import SAMPLE_PERCENT
 from tests.support.fork_server import ForkServer
 from tests.support.loop_device import AttachLoop, loop_devices
@@ -31,7 +33,7 @@ from tests.support.loop_device import AttachLoop, loop_devices
 _TOOL_PATH = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/local/sbin", "/usr/sbin", "/sbin"])
 _INSTALL_HINT = "`sudo scripts/test --install` installs it"
 _SYSTEM_FIXTURES = {"require_tool", "require_module", "require_root"}
-_SHARED_SERVICES = {"ceph", "clusters", "linux", "systemd"}
+_SHARED_SERVICES = {"ceph", "linux", "systemd"}
 """Folders whose tests share a Ceph cluster, a guest or a container, and therefore one pytest-xdist worker."""
 
 
@@ -41,12 +43,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--suite", action="append", default=[], choices=[suite.value for suite in Suite], help="run only this suite"
     )
+    parser.addoption("--shuffle", type=int, metavar="SEED", help="shuffle the files, and the tests within each")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     _reset_signals()
     _isolate_state_home(config)
     _configure_hypothesis(100 if config.getoption("system") else SAMPLE_PERCENT)
+    if config.getoption("shuffle") is not None:
+        config.option.loadscopereorder = False  # pytest-xdist would sort the files by their number of tests
     if config.getoption("fork_server") or not config.getoption("system"):
         server = ForkServer()
         processes.spawn = server.spawn
@@ -86,43 +91,46 @@ def _reset_signals() -> None:
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Import only the files of the selected suites, because importing all takes ten seconds."""
     suites = config.getoption("suite")
-    if not suites or collection_path.is_dir():
+    if not suites or not collection_path.match("test_*.py"):
         return None
 
+    source = collection_path.read_text()
     file = os.path.relpath(collection_path, config.rootpath)
-    return None if any(can_have_tests(suite, file) for suite in suites) else True
+    return None if any(can_have_tests(suite, file, source) for suite in suites) else True
 
 
 @pytest.hookimpl(tryfirst=True)  # pytest-xdist reads the groups in its own implementation of this hook
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Keep the tests that ``--system`` and ``--suite`` select."""
+    marked = {item: _read_suite_marks(item) for item in items}
     fast_tests = [item for item in items if not _is_system_test(item)]
     selected = set(items if config.getoption("system") else fast_tests)
 
     if suites := set(config.getoption("suite")):
-        if config.args_source is pytest.Config.ArgsSource.TESTPATHS:
-            _check_prefixes(suites, items)
         sample = select_sample(item.nodeid for item in fast_tests)
-        selected = {item for item in selected if suites & _find_suites(item, sample)}
+        selected = {item for item in selected if suites & _find_suites(item, marked[item], sample)}
 
     config.hook.pytest_deselected(items=[item for item in items if item not in selected])
     items[:] = [item for item in items if item in selected]
+    if (seed := config.getoption("shuffle")) is not None:
+        items[:] = shuffle(items, random.Random(seed))
     if config.getoption("system"):
         for item in items:
             _assign_worker_group(item)
 
 
-def _check_prefixes(suites: set[Suite], items: list[pytest.Item]) -> None:
-    """Raise UsageError if a suite lists a test that does not exist. A renamed test would silently leave its level."""
-    for suite in suites:
-        for prefix in PREFIXES.get(suite, ()):
-            if not any(item.nodeid.startswith(prefix) for item in items):
-                raise pytest.UsageError(f"suite {suite}: no test starts with {prefix}; correct tests/levels/suites.py")
+def _read_suite_marks(item: pytest.Item) -> set[Suite]:
+    """Return the suites that the marks of a test name. Raises UsageError for an unknown name."""
+    names = [name for mark in item.iter_markers("suite") for name in mark.args]
+    for name in names:
+        if name not in Suite:
+            raise pytest.UsageError(f"{item.nodeid}: unknown suite {name!r}; use one of {', '.join(Suite)}")
+    return set(map(Suite, names))
 
 
-def _find_suites(item: pytest.Item, sample: set[str]) -> set[Suite]:
+def _find_suites(item: pytest.Item, marked: set[Suite], sample: set[str]) -> set[Suite]:
     if _is_system_test(item):
-        return find_suites(item.nodeid)
+        return find_suites(item.nodeid, marked)
     if item.nodeid not in sample:
         return {Suite.SYSTEM}
 

@@ -10,7 +10,6 @@ _WORKERS = min(len(os.sched_getaffinity(0)) + 1, 8)
 _QUICK_TESTS = "scripts/test -q --suite quick --ignore tests/test_architecture.py"  # scripts/check runs that file
 _SYSTEM_TESTS = "scripts/test --system -q --durations 20"
 _GUEST_TESTS = "scripts/test --system -v --no-header -o console_output_style=times"
-_CLUSTER_TESTS = f"{_GUEST_TESTS} --exitfirst --suite failover"
 _BIN = '"${PAIRVOL_VENV:-.venv}/bin"'
 _FETCH_GUEST = f"{_BIN}/pairvol guest fetch"
 _ON_NEWEST = 'export PYTHON=3.15 PAIRVOL_VENV="${PAIRVOL_VENV:-$PWD/.venv}-3.15";'
@@ -24,7 +23,7 @@ TEST = (
     Stage("tests", f"{_QUICK_TESTS} --numprocesses {_WORKERS} --dist worksteal", after=("compile",)),
 )
 
-_CLUSTER = Stage("cluster", _CLUSTER_TESTS, after=("guest",))
+_CLUSTER = Stage("cluster", f"{_GUEST_TESTS} --exitfirst --suite failover", after=("guest",))
 CI = (
     Stage("install", "scripts/test --install", is_prerequisite=True),
     # The README's two commands, scripts/demo and scripts/test, as an ordinary user on a machine that has only Python.
@@ -44,7 +43,7 @@ CI = (
 
 RELEASE = (
     *(stage for stage in CI if stage is not _CLUSTER),
-    replace(_CLUSTER, command=f"{_CLUSTER_TESTS} --suite faults"),
+    replace(_CLUSTER, command=f"{_GUEST_TESTS} --suite failover --suite clusters --numprocesses 2 --dist loadfile"),
     Stage("hosts", f"{_BIN}/python scripts/bindings ceph && {_GUEST_TESTS} --suite hosts", after=("pages", "guest")),
     Stage("upgrade", f"{_SYSTEM_TESTS} --suite upgrade --fork-server", after=("readme",)),
     # The stage "system" needs both cores, so the others run before or after it.

@@ -4,6 +4,7 @@ A test that is fast and needs only Python is in QUICK if ``sample.py`` selects i
 test is in SYSTEM unless ``PREFIXES`` lists it. CI therefore runs a new test by default.
 """
 
+import re
 from enum import StrEnum, auto
 
 
@@ -18,7 +19,7 @@ class Suite(StrEnum):
     FAILOVER = auto()
 
     # scripts/check-release
-    FAULTS = auto()
+    CLUSTERS = auto()
     HOSTS = auto()
     CAMPAIGNS = auto()
     UPGRADE = auto()
@@ -28,12 +29,10 @@ class Suite(StrEnum):
     CEPH = auto()
     COMMANDS = auto()
     LINUX = auto()
-    PACEMAKER = auto()
     SYSTEMD = auto()
     TOOLS = auto()
 
 
-_CLUSTER = "tests/system/clusters/test_pacemaker_quorum.py::TestWithWitness"
 _FIXTURE = "tests/system/clusters/test_linux_cluster.py"
 PREFIXES = {
     Suite.FAILOVER: (
@@ -46,18 +45,6 @@ PREFIXES = {
         f"{_FIXTURE}::test_no_fault_so_far",
         f"{_FIXTURE}::test_planned_stop",
         f"{_FIXTURE}::test_service_does_not_wait",
-    ),
-    Suite.FAULTS: (
-        f"{_FIXTURE}::test_service_leaves_an_isolated_site",
-        f"{_FIXTURE}::test_silent_loss",
-        f"{_FIXTURE}::test_unflushed_write",
-        f"{_CLUSTER}::test_loss_of_the_owners_site",
-        f"{_CLUSTER}::test_planned_stop",
-        f"{_CLUSTER}::test_queued_writes_of_a_former_owner",
-        f"{_CLUSTER}::test_return_of_the_heartbeat",
-        f"{_CLUSTER}::test_basic_fault",
-        f"{_CLUSTER}::test_thawed_owner",
-        "tests/system/clusters/test_pacemaker_quorum.py::TestLvmOnTwoMachines::test_standby_starts_after_ordinary_work",
     ),
     Suite.HOSTS: (
         "tests/system/linux/test_aborted_commands.py",
@@ -103,23 +90,25 @@ PREFIXES = {
         "tests/system/automation/",
     ),
     Suite.LINUX: ("tests/system/linux/",),
-    Suite.PACEMAKER: ("tests/system/clusters/",),
+    Suite.CLUSTERS: ("tests/system/clusters/",),
     Suite.SYSTEMD: ("tests/system/systemd/",),
     Suite.TOOLS: ("tests/campaigns/chaos/", "tests/integration/scripts/test_bench_command.py"),
 }
 """The starts of the IDs of each suite's system tests. A campaign includes the basic tests that a level also runs."""
 
 
-def find_suites(system_test_id: str) -> set[Suite]:
+def find_suites(system_test_id: str, marked: set[Suite]) -> set[Suite]:
     """Return the suites of a test that is slow, or needs root or other programs."""
+    if marked:
+        return marked
     listed = {suite for suite, prefixes in PREFIXES.items() if system_test_id.startswith(prefixes)}
     if Suite.COMMANDS in listed:
         listed.discard(Suite.CAMPAIGNS)  # which has the rest of the simulator's tests
     return listed or {Suite.SYSTEM}
 
 
-def can_have_tests(suite: Suite, file: str) -> bool:
+def can_have_tests(suite: Suite, file: str, source: str) -> bool:
     """Return whether ``file``, a path relative to the checkout, must be imported to collect ``suite``."""
-    if suite not in PREFIXES:
+    if suite not in PREFIXES or re.search(rf'mark\.suite\([^)]*"{suite}"', source):
         return True
     return any(file.startswith(prefix.partition("::")[0]) for prefix in PREFIXES[suite])

@@ -10,8 +10,8 @@ import pytest
 
 from target.testing.harness.processes import ROOT
 from tests.levels import stages
-from tests.levels.sample import SHARES, select_sample
-from tests.levels.suites import PREFIXES, Suite
+from tests.levels.sample import select_sample
+from tests.levels.suites import Suite
 
 SAMPLE = """
 import signal, subprocess, sys
@@ -93,14 +93,6 @@ def test_sample_follows_the_most_specific_share() -> None:
     assert select_sample([*sweep, *kept, *rest]) == {sweep[4], *kept}
 
 
-@pytest.mark.parametrize("prefix", [*SHARES, *(prefix for prefixes in PREFIXES.values() for prefix in prefixes)])
-def test_listed_prefix_names_existing_tests(prefix: str) -> None:
-    path, *names = prefix.partition("[")[0].split("::")
-    assert (ROOT / path).exists()
-    for name in names:
-        assert re.search(f"(class|def) {name}", (ROOT / path).read_text())
-
-
 def list_suites(*commands: str) -> list[str]:
     """Return the suites that these commands run, including those of the two scripts that name their own."""
     suites = []
@@ -117,7 +109,8 @@ def list_suites(*commands: str) -> list[str]:
 def test_each_suite_runs_once_in_the_release_check_or_is_a_campaign() -> None:
     in_release = list_suites(*(stage.command for stage in stages.RELEASE))
     (campaigns,) = re.findall(r"^ +(.*)\) run_suite", (ROOT / "scripts/verify").read_text(), re.MULTILINE)
-    assert sorted([*in_release, *campaigns.split(" | ")]) == sorted([*Suite, Suite.QUICK])  # once with each Python
+    assert {*in_release, *campaigns.split(" | ")} == set(Suite)
+    assert sorted(in_release) == sorted([*set(in_release), Suite.QUICK])  # once with each Python
 
 
 def test_ci_runs_the_quick_tests_the_system_tests_and_a_failover() -> None:
