@@ -17,10 +17,10 @@ from target.configuration.portals import all_portal_groups
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.snapshots.interfaces import SideFileStore
+from target.state.content_record import ContentRecord
 from target.state.store_verdict import StoreVerdict
 from target.volume import Volume
 from target.volumes.block_device import is_block_device
-from target.volumes.content_samples import ContentRecord
 from target.volumes.encrypted_volume import EncryptedVolume, KeyFile, MemoryKey, check_has_no_key
 from target.volumes.file_opening import probe_file
 from target.volumes.file_volume import FileVolume

@@ -2,8 +2,8 @@
 
 import asyncio
 import tempfile
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing, nullcontext, suppress
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import ExitStack, asynccontextmanager, closing, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -20,6 +20,7 @@ from target.snapshots.file_store import SideFileDirectory, TemporarySideFiles, d
 from target.snapshots.interfaces import SideFileStore
 from target.snapshots.memory_store import MemorySideFiles
 from target.state.closed_volumes import ClosedVolumes
+from target.state.content_record import ContentRecord
 from target.state.incarnations import Incarnations
 from target.state.lost_writes import LostWrites
 from target.state.metadata_store import MetadataStore
@@ -34,7 +35,6 @@ from target.volume import Volume
 from target.volumes.atomic_write_log import MirroredWriteLog
 from target.volumes.bitmap_file import BitmapFile, check_bitmap_file
 from target.volumes.companion_files import ATOMIC_LOG_SUFFIX, REGION_MAP_SUFFIX
-from target.volumes.content_samples import ContentRecord
 from target.volumes.file_volume import FileVolume
 from target.volumes.image_seal import seal_image
 from target.volumes.region_map import open_region_map
@@ -145,6 +145,15 @@ class Storage:
             sealing = partial(seal_image, store.file.real_path, store.file.inode, backend.edition, latest)
             with suppress(StoreUnresponsive):
                 await access_store(store.path, sealing)
+
+    @asynccontextmanager
+    async def inspect_backend(self, config: VolumeConfig, array: ArrayConfig) -> AsyncIterator[Backend]:
+        """Open an existing NBD export or RBD image at its own size. Raises UserError or VolumeError."""
+        backend = await self.open_backend(replace(config, size_bytes=None), array, None, lambda _: None)
+        try:
+            yield backend
+        finally:
+            await self.close_backend(backend)
 
     def load_samples(self, volume_id: str) -> ContentRecord:
         """Return the samples that a store must match. Raises UserError."""

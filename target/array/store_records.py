@@ -2,8 +2,7 @@
 
 from contextlib import suppress
 
-from target.array.backends import Backend
-from target.array.storage import Storage
+from target.array.identity_interfaces import OpenStore, RecordedStorage
 from target.configuration.pairs import PairConfig
 from target.snapshots.change_tracker import ChangeTracker, FullComparison, SavedTracker
 from target.snapshots.snapshot_volume import SnapshotVolume
@@ -15,7 +14,7 @@ from target.volumes.volume_identity import generate_volume_id
 class StoreRecords:
     """The stamp, the incarnations, the clean close and the saved change tracker of one open store."""
 
-    def __init__(self, storage: Storage, backend: Backend) -> None:
+    def __init__(self, storage: RecordedStorage, backend: OpenStore) -> None:
         self._storage = storage
         self._backend = backend
         self.own_file = None if backend.content is None else backend.regular_file

@@ -50,8 +50,8 @@ from target.runtime.background_tasks import BackgroundTasks, gather_all
 from target.runtime.pacer import Pacer
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
+from target.state.content_record import ContentRecord
 from target.state.metadata_store import ServedFile
-from target.volumes.content_samples import ContentRecord
 from target.volumes.file_events import FileEvents
 from target.volumes.file_volume import FileVolume
 from target.volumes.path_errors import CephUnreachable

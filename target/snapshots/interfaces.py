@@ -8,6 +8,7 @@ from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.snapshot import SnapshotRecord
 from storage_model.volume import Buffer, Extent, MediumFailure, Writes
 from target.volume import Volume
+from target.volumes.unflushed_writes import Range
 
 type Invalidate = Callable[[Collection[int], str], Awaitable[None]]
 """A function that records, with a reason, that a volume's snapshots with these numbers are lost.
@@ -230,3 +231,19 @@ class VolumeSnapshots(Protocol):
     def get_used_bytes(self, number: int) -> int: ...
 
     async def close(self) -> None: ...
+
+
+class SampleGuard(Protocol):
+    """The content samples of a store, each of which must be dropped before its block changes."""
+
+    def is_free(self, offset_bytes: int, length_bytes: int) -> bool:
+        """Return True if a range can be changed without :meth:`release`."""
+        ...
+
+    def are_free(self, writes: Writes) -> bool:
+        """Return True if each write :meth:`is_free`."""
+        ...
+
+    async def release(self, ranges: Sequence[Range]) -> None:
+        """Durably drop the samples in ``ranges``. Raises VolumeError."""
+        ...

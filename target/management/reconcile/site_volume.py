@@ -43,8 +43,8 @@ from target.management.reconcile.stores import (
 )
 from target.replication.control.control import PairControl
 from target.replication.replica import divergence, quorum_state
+from target.state.content_record import ContentRecord
 from target.volumes.companion_files import is_taken
-from target.volumes.content_samples import ContentRecord
 from target.volumes.file_opening import declare_raw, probe_file
 from target.volumes.file_volume import FileVolume
 from target.volumes.network_volume import NetworkVolume

@@ -8,11 +8,11 @@ import pytest
 
 from storage_model.volume import Buffer, MediumFailure
 from target.snapshots.snapshot_volume import SnapshotVolume
+from target.state.content_record import ContentRecord
 from target.volumes.content_samples import (
     MAX_DATA_SAMPLES,
     MAX_RECENT_SAMPLES,
     SAMPLE_BYTES,
-    ContentRecord,
     ContentSampler,
     compare_samples,
 )

@@ -14,9 +14,10 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.volume import MediumFailure, SpaceExhausted
 from target.runtime import loop_handoff
 from target.snapshots.memory_store import MemorySideFiles
+from target.state.content_record import ContentRecord
 from target.testing.harness.waiting import wait_until
 from target.volumes import atomic_write_log, blocking_io, file_volume, inline_io, shared_flushes
-from target.volumes.content_samples import ContentRecord, ContentSampler
+from target.volumes.content_samples import ContentSampler
 from target.volumes.file_system import PageCache
 from target.volumes.file_volume import FileVolume
 from target.volumes.write_back_errors import WriteBackErrors
