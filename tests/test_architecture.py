@@ -93,6 +93,7 @@ def test_paths_of_stores_are_reached_only_through_access_store() -> None:
 def test_tests_have_no_fixed_sleeps() -> None:
     """Packages that are standalone programs are exempt, because their clock is virtual or their pacing deliberate."""
     programs = tuple(f"tests/campaigns/{package}/" for package in ("model_check", "simulation", "fuzz"))
+    programs += ("tests/upstream_bugs/",)
     tests = [source for source in sources() if source.package == "tests" and not source.path.startswith(programs)]
     assert_none([violation for source in tests for violation in rules.no_constant_sleep(source)])
 

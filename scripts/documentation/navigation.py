@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Self
 
 INDEX = "target/docs/index.md"
-_FOLDERS = ("target", "initiator_shim", "storage_model", "scripts", "tests", "findings", ".github")
+_FOLDERS = ("target", "initiator_shim", "storage_model", "scripts", "tests", ".github")
 _GROUP = re.compile(r"^- \*\*(.+?):\*\*(.*(?:\n .*)*)", re.MULTILINE)
 _PAGE_LINK = re.compile(r"\]\(([^):#]+\.md)\)")
 

@@ -10,7 +10,7 @@ from argparse_manpage.manpage import Manpage
 from target.cli.arguments import argument_parser, build_overview
 from target.cli.manual import INSTALLED_MANUAL, find_manual
 from target.cli.table import WORDS, load_commands, summarize_word
-from target.command_line.command import Command
+from target.command_framework.command import Command
 
 _UNWRAPPED = partial(argparse.RawDescriptionHelpFormatter, width=10_000)
 """A formatter that leaves the wrapping to man."""

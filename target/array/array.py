@@ -22,12 +22,12 @@ from target.api.health_report import Health
 from target.api.protocol import JsonObject
 from target.array import image_names
 from target.array.health_source import HealthSource
-from target.array.host_paths import REPORT_HOST_PATHS, HostPathsReport, summarise_paths
 from target.array.portals import list_portals_for_peer
 from target.array.remote_sites import RemoteSites
 from target.array.report import build_array_report
-from target.array.restore import Restores
-from target.array.storage import Storage
+from target.array.restores.restore import Restores
+from target.array.stop.host_paths import REPORT_HOST_PATHS, HostPathsReport, summarise_paths
+from target.array.stores.storage import Storage
 from target.array.verify_schedule import VerifySchedule
 from target.array.volumes import ServedVolumes
 from target.configuration.array_identity import default_iqn
@@ -54,7 +54,7 @@ from target.state.metadata_store import MetadataStore
 from target.volumes.shutdown import flush_all, run_unless_stalled
 
 if TYPE_CHECKING:
-    from target.array.peer import Peer
+    from target.array.peering.peer import Peer
     from target.events.mqtt import EventBus
     from target.replication.replica.replica import Replica
 
@@ -327,7 +327,7 @@ class Array:
         """
         self._begin_stop()
         if self.peer is not None:
-            from target.array.departure import Departure  # like Peer, which an array without a peer does not load
+            from target.array.stop.departure import Departure  # like Peer, which an array without a peer does not load
 
             await Departure(self.peer, self.volumes, self._list_users, self._health.publish()).run(report)
 

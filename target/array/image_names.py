@@ -4,7 +4,7 @@ import asyncio
 import logging
 from collections.abc import Collection
 
-from target.array.served_volume import ServedVolume
+from target.array.serving.served_volume import ServedVolume
 from target.configuration.array_identity import iqn_from_images
 from target.configuration.config import ArrayConfig
 from target.state.target_names import choose_target_name, record_disks

@@ -20,7 +20,7 @@ from target.scsi.device_server import DeviceServer
 from target.state.metadata_store import MetadataStore
 
 if TYPE_CHECKING:
-    from target.array.peer import Peer
+    from target.array.peering.peer import Peer
 
 
 class RemoteSites:
@@ -87,8 +87,8 @@ class RemoteSites:
 
     def create_peer(self, config: RemoteCopyConfig, tls: LinkTls | None) -> Peer:
         """Set ``peer``, which the caller prepares and starts."""
-        from target.array.peer import Peer  # see import_deferred_modules
-        from target.array.shared_target import SharedTarget
+        from target.array.peering.peer import Peer  # see import_deferred_modules
+        from target.array.peering.shared_target import SharedTarget
 
         ports = self._server.port_groups, self._server.peer_port_groups
         sites = self._server.sites

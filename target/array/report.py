@@ -33,7 +33,7 @@ from target.scsi.unit.lun_mask import Privilege
 from target.scsi.unit.task import Timing
 
 if TYPE_CHECKING:
-    from target.array.peer import Peer
+    from target.array.peering.peer import Peer
     from target.array.volumes import ServedVolumes
 
 _NO_IO = IoReport()

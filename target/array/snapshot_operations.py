@@ -88,7 +88,7 @@ def check_consistent(array: Array, volumes: Sequence[str]) -> None:
             raise UserError(f"volume {volume} serves no host, and may not have its data yet", fix="see pairvol health")
 
     if controls := array.volumes.list_controls(volumes):
-        from target.array.restore_pairs import check_snapshot_point  # see import_deferred_modules
+        from target.array.restores.restore_pairs import check_snapshot_point  # see import_deferred_modules
 
         check_snapshot_point([control.replica for control in controls])
 

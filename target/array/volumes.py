@@ -19,10 +19,7 @@ from storage_model.event_marks import STEP
 from storage_model.pair.record import Restart
 from storage_model.pair.states import PairRole
 from storage_model.volume import VolumeError
-from target.array.backends import Backend, backing_size_bytes
-from target.array.dead_stores import DeadStores
-from target.array.disk_usage import DiskUsage
-from target.array.offline_volumes import (
+from target.array.serving.offline_volumes import (
     ACCEPTABLE,
     OfflineSet,
     check_none_added,
@@ -30,14 +27,16 @@ from target.array.offline_volumes import (
     find_offline,
     make_placeholders,
 )
-from target.array.served_volume import ServedVolume, make_throttle
-from target.array.snapshot_services import SnapshotServices
-from target.array.storage import Storage
-from target.array.store_identity import StoreIdentity
-from target.array.store_opening import close_unused_store, make_store_identity, open_store
-from target.array.store_stamps import StoreStamps
-from target.array.volume_context import VolumeContext
-from target.array.volume_start import create_volume, replay_mirrored_write
+from target.array.serving.served_volume import ServedVolume, make_throttle
+from target.array.serving.volume_start import create_volume, replay_mirrored_write
+from target.array.snapshots.snapshot_services import SnapshotServices
+from target.array.stores.backends import Backend, backing_size_bytes
+from target.array.stores.storage import Storage
+from target.array.stores.store_opening import close_unused_store, make_store_identity, open_store
+from target.array.stores.volume_context import VolumeContext
+from target.array.upkeep.dead_stores import DeadStores
+from target.array.upkeep.disk_usage import DiskUsage
+from target.array.upkeep.store_stamps import StoreStamps
 from target.catalog.groups import Groups
 from target.configuration.config import ArrayConfig
 from target.configuration.login import LoginConfig
@@ -52,15 +51,16 @@ from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.state.content_record import ContentRecord
 from target.state.metadata_store import ServedFile
-from target.volumes.file_events import FileEvents
+from target.store_identity.examination import StoreIdentity
+from target.store_identity.file_events import FileEvents
+from target.volumes.companions.volume_identity import check_unique_volume_ids
 from target.volumes.file_volume import FileVolume
-from target.volumes.path_errors import CephUnreachable
+from target.volumes.opening.path_errors import CephUnreachable
 from target.volumes.shutdown import close_volumes
 from target.volumes.store_access import StoreUnresponsive, access_store
-from target.volumes.volume_identity import check_unique_volume_ids
 
 if TYPE_CHECKING:
-    from target.array.peer import Peer
+    from target.array.peering.peer import Peer
     from target.replication.control.control import PairControl
     from target.replication.replica.replica import Replica
 

@@ -35,12 +35,12 @@ DEFERRED_MODULES = (
     "target.management.services.join_service",
     "target.management.commands.other_site",
     "target.assembly.command_table",
-    "target.array.backing_point",
-    "target.array.reopened_replica",
-    "target.array.served_pair",
-    "target.array.restore_pairs",
-    "target.array.departure",
-    "target.array.peer",
+    "target.array.stores.backing_point",
+    "target.store_identity.reopened_replica",
+    "target.array.serving.served_pair",
+    "target.array.restores.restore_pairs",
+    "target.array.stop.departure",
+    "target.array.peering.peer",
     "target.replication.witness.signing_key",
 )
 

@@ -35,13 +35,13 @@ from target.backup.model.requests import (
     VaultResult,
 )
 from target.catalog.periods import format_timing
-from target.command_line.client import array_command
-from target.command_line.connection import SiteRule
-from target.command_line.snapshot_text import AT_HELP, KEEP_HELP, NAME_HELP, add_notes, format_restored_volumes
+from target.command_framework.client import array_command
+from target.command_framework.connection import SiteRule
+from target.command_framework.snapshot_text import AT_HELP, KEEP_HELP, NAME_HELP, add_notes, format_restored_volumes
 from target.management.pair_control.exit_codes import NOT_REACHED, OK, USER_ERROR
 from target.runtime.output.blocks import BAD, GOOD, WARNING, Block, Paragraph, Styled, Table
 from target.runtime.output.times import TimeForm, format_duration, format_time
-from target.volumes.block_device import find_stable_path
+from target.volumes.linux.block_device import find_stable_path
 
 _ADD_EPILOG = """\
 The first transfer starts at once, and sends all data. Later ones send only the changes. Repeat the command to change a

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from storage_model.process.locations import is_confined
 from storage_model.shell import format_command
 from storage_model.volume import MediumFailure, VolumeError
-from target.volumes.network_volume import ServerLost, error_from_errno
+from target.volumes.network.network_volume import ServerLost, error_from_errno
 from target.volumes.system_modules import import_system_module
 
 MONITOR_TIMEOUT_SECONDS = 10

@@ -22,8 +22,8 @@ from target.ceph.rbd_image import RbdImage
 from target.ceph.rbd_volume import RbdVolume
 from target.ceph.record import GatewayMember, GatewayRecord
 from target.ceph.record_upgrade import upgrade_record
-from target.volumes.network_volume import ServerLost
-from target.volumes.path_errors import CephUnreachable
+from target.volumes.network.network_volume import ServerLost
+from target.volumes.opening.path_errors import CephUnreachable
 
 log = logging.getLogger("pairvol.array")
 

@@ -31,7 +31,7 @@ from target.scsi.unit.background_operation import BackgroundOperation
 from target.scsi.unit.logical_unit import GatewayRole, LogicalUnit
 from target.scsi.unit.reservation_effects import LocalReservations
 from target.scsi.unit.sanitize_state import MediumOperation
-from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS
+from target.volumes.network.network_volume import REQUEST_TIMEOUT_SECONDS
 
 log = logging.getLogger("pairvol.array")
 

@@ -22,7 +22,7 @@ from target.ceph.record import GatewayHeartbeat, GatewayRecord
 from target.migrations.ceph_record import convert_heartbeat
 from target.runtime.shielding import shield
 from target.runtime.worker_threads import WorkerThreads
-from target.volumes.network_volume import DoneCallback, ServerLost
+from target.volumes.network.network_volume import DoneCallback, ServerLost
 from target.volumes.system_modules import NATIVE_CALLBACK_SOURCES
 
 _HEARTBEAT_PREFIX = "~beat."  # sorts after the record's keys, so that these are always within _MAX_OMAP_KEYS

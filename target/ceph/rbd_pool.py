@@ -9,8 +9,8 @@ from storage_model.shell import format_command
 from storage_model.volume import VolumeError
 from target.ceph.connection import CephConnection, name_record_object
 from target.ceph.rbd_snapshots import NAME_PREFIX
-from target.volumes.network_volume import ServerLost
-from target.volumes.path_errors import CephUnreachable
+from target.volumes.network.network_volume import ServerLost
+from target.volumes.opening.path_errors import CephUnreachable
 
 OSD_TIMEOUT_SECONDS = 20
 _TIMEOUTS = dict.fromkeys(("rados_osd_op_timeout", "rados_mon_op_timeout"), str(OSD_TIMEOUT_SECONDS))

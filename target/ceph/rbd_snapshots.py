@@ -26,7 +26,7 @@ from target.runtime.shielding import shield
 from target.snapshots.interfaces import Invalidate, ReadFromPeer, SideFileStore, SnapshotLost, read_from_nowhere
 from target.snapshots.overlay import Overlays
 from target.snapshots.write_back import write_back
-from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS, ServerLost, build_extents
+from target.volumes.network.network_volume import REQUEST_TIMEOUT_SECONDS, ServerLost, build_extents
 
 log = logging.getLogger("pairvol.snapshot")
 

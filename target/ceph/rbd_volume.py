@@ -11,7 +11,7 @@ from storage_model.errors import UserError
 from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent, InTransition, SpaceExhausted, VolumeError
 from target.ceph.rbd_image import RbdImage
 from target.runtime.shielding import shield
-from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS, DoneCallback, NetworkVolume, build_extents
+from target.volumes.network.network_volume import REQUEST_TIMEOUT_SECONDS, DoneCallback, NetworkVolume, build_extents
 
 _OFFSET_BYTES = 8
 _DISCARD_BYTES = 1 << 30

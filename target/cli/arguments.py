@@ -13,8 +13,8 @@ from target.api.protocol import JsonObject
 from target.cli.help_format import HelpFormatter
 from target.cli.manual import find_manual
 from target.cli.table import CCI_NAMES, CLIENT_WORDS, NOUNS, TASKS, WORDS, load_commands, summarize_word
-from target.command_line.command import Command, UsageError
-from target.command_line.parser import OneLineParser
+from target.command_framework.command import Command, UsageError
+from target.command_framework.parser import OneLineParser
 from target.management.pair_control.exit_codes import USER_ERROR
 
 _EPILOG = f"""\

@@ -23,7 +23,7 @@ from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.assembly.config_source import ConfigSource
 from target.assembly.running_array import RunningArray, running_array
-from target.command_line.command import print_error
+from target.command_framework.command import print_error
 from target.configuration.config import ArrayConfig
 from target.emulator.control.testbed import Testbed
 from target.iscsi import trace_output

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 from storage_model.errors import UserError
 from target.cli.table import WORDS, load_commands
-from target.command_line.command import Command
-from target.command_line.spelling import find_corrections
+from target.command_framework.command import Command
+from target.command_framework.spelling import find_corrections
 
 _MAX_DESCRIBED_COMMANDS = 3
 _SYNONYMS = {

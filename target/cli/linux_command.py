@@ -10,7 +10,7 @@ from contextlib import ExitStack, nullcontext
 from functools import partial
 
 from storage_model.errors import UserError
-from target.command_line.command import print_error
+from target.command_framework.command import print_error
 from target.testing.addresses import list_addresses, publishing
 from target.testing.linux import agent
 from target.testing.linux.commands import advise_packages

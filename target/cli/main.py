@@ -12,7 +12,7 @@ from storage_model.errors import ErrorCode, PairvolError, UserError, fix_for_fil
 from storage_model.volume import VolumeError
 from target.api.protocol import Failure
 from target.cli.arguments import is_client, is_for_shell, parse_arguments
-from target.command_line.command import Command, UsageError, print_error
+from target.command_framework.command import Command, UsageError, print_error
 from target.management.pair_control.exit_codes import INTERRUPTED, UNREACHABLE, USER_ERROR
 
 

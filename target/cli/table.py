@@ -2,7 +2,7 @@
 
 from importlib import import_module
 
-from target.command_line.command import Command
+from target.command_framework.command import Command
 
 TASKS = {
     "get started": ("demo", "init", "join", "serve"),

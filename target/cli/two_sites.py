@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 
 from storage_model.errors import UserError
 from target.cli.array import parse_fault_control
-from target.command_line.array_options import parse_array_arguments
+from target.command_framework.array_options import parse_array_arguments
 from target.configuration.access import AccessConfig, check_luns
 from target.configuration.config import ArrayConfig
 from target.configuration.options import apply_options, check_trace_option, parse_access_option, parse_volume_option

@@ -53,11 +53,11 @@ from target.api.site_facts import (
     name_volume,
 )
 from target.array.array import Array
-from target.array.offline_volumes import OfflineCause
 from target.array.quorum_hosts import list_quorum_hosts
-from target.array.restore_sources import find_unfinished
-from target.array.served_volume import ServedVolume
-from target.array.snapshot_exports import SnapshotExports
+from target.array.restores.restore_sources import find_unfinished
+from target.array.serving.offline_volumes import OfflineCause
+from target.array.serving.served_volume import ServedVolume
+from target.array.snapshots.snapshot_exports import SnapshotExports
 from target.configuration.volumes import Pending, VolumeConfig
 from target.health.evaluate import PeriodicEvaluation, evaluate_health
 from target.health.events import HealthEvents
@@ -75,13 +75,13 @@ from target.scsi.unit.logical_unit import GatewayRole, LogicalUnit
 from target.scsi.unit.lun_mask import NO_RULES, LunMask, Role
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.volume import Volume
-from target.volumes.file_system import count_allocated_bytes
 from target.volumes.file_volume import FileVolume
-from target.volumes.overwrite_space import count_overwrite_bytes
+from target.volumes.linux.file_system import count_allocated_bytes
+from target.volumes.linux.overwrite_space import count_overwrite_bytes
 from target.volumes.store_access import StoreUnresponsive, access_store
 
 if TYPE_CHECKING:
-    from target.array.peer import Peer
+    from target.array.peering.peer import Peer
     from target.replication.control.control import PairControl
     from target.replication.control.group import PairGroup
     from target.replication.replica.replica import Replica

@@ -17,11 +17,11 @@ from contextlib import suppress
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.volume import MediumFailure, VolumeError
 from target.api.site_facts import ReadFailure
-from target.array.served_volume import ServedVolume
+from target.array.serving.served_volume import ServedVolume
 from target.runtime.background_tasks import BackgroundTasks
 from target.volume import Volume
-from target.volumes.file_system import PAGE_BYTES
 from target.volumes.file_volume import FileVolume
+from target.volumes.linux.file_system import PAGE_BYTES
 
 log = logging.getLogger("pairvol.array")
 

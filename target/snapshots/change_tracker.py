@@ -5,9 +5,10 @@ so a resync, a failover or a split brain cannot break it. Whatever changes the s
 tracker. A backup then compares the whole volume by checksum, and logs the ``FullComparison`` that has caused it.
 
 While the volume is served, the state is only in memory, so it costs hosts no I/O and cannot be stale after a crash.
-A clean close saves it (``target.state.closed_volumes``). The secondary site *inherits* its base from the transfers of
-the primary site (``target.backup.data_path.peer_tracking``). The invariant then rests on equal replicas, which silent
-damage can break. An inherited base therefore serves only one transfer, and the next one compares the whole volume.
+A clean close saves it (``target.store_identity.closed_volumes``). The secondary site *inherits* its base from the
+transfers of the primary site (``target.backup.data_path.peer_tracking``). The invariant then rests on equal replicas,
+which silent damage can break. An inherited base therefore serves only one transfer, and the next one compares the whole
+volume.
 """
 
 from enum import Enum

@@ -24,7 +24,7 @@ from target.runtime.worker_threads import WorkerThreads
 from target.snapshots.interfaces import assume_alive
 from target.snapshots.side_file import bitmap_bytes
 from target.volume import Volume
-from target.volumes.companion_files import SIDE_DIRECTORY_SUFFIX
+from target.volumes.companions.companion_files import SIDE_DIRECTORY_SUFFIX
 from target.volumes.file_volume import FileVolume
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
 

@@ -8,7 +8,7 @@ from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.snapshot import SnapshotRecord
 from storage_model.volume import Buffer, Extent, MediumFailure, Writes
 from target.volume import Volume
-from target.volumes.unflushed_writes import Range
+from target.volumes.durability.unflushed_writes import Range
 
 type Invalidate = Callable[[Collection[int], str], Awaitable[None]]
 """A function that records, with a reason, that a volume's snapshots with these numbers are lost.

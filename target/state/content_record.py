@@ -1,4 +1,4 @@
-"""The row of a store's content samples in the metadata. ``target.volumes.content_samples`` has the rules."""
+"""The row of a store's content samples in the metadata. ``target.store_identity.content_samples`` has the rules."""
 
 from collections.abc import Collection, Mapping
 from dataclasses import replace

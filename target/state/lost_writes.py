@@ -10,7 +10,7 @@ import logging
 from storage_model.volume import VolumeError
 from target.runtime.background_tasks import RunningTasks
 from target.state.metadata_store import MetadataStore
-from target.volumes.unflushed_writes import Range
+from target.volumes.durability.unflushed_writes import Range
 
 log = logging.getLogger("pairvol.array")
 

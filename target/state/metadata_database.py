@@ -19,7 +19,7 @@ from storage_model.volume import MediumFailure
 from target.runtime.state_watchdog import StateWatchdog
 from target.runtime.worker_threads import WorkerThreads
 from target.state.reserve import RESERVE_BYTES, fill_reserve, write_with_reserve
-from target.volumes.two_pass_copy import leave_empty_log
+from target.volumes.copies.two_pass_copy import leave_empty_log
 
 log = logging.getLogger("pairvol.array")
 

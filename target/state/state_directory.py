@@ -14,7 +14,7 @@ from storage_model.process.locations import LOCK_FILE, VAULT_DIRECTORY
 from storage_model.process.pod_group import has_pod_group
 from storage_model.process.secret_files import read_acl
 from storage_model.shell import format_command
-from target.volumes.two_pass_copy import advance_mtimes
+from target.volumes.copies.two_pass_copy import advance_mtimes
 
 _REWRITTEN_FILES = "*.bitmap", "*.key", "*.regions", "luns.json", "secrets/*", "snapshots/*/*", "vault/*/*.[ab]"
 """The files in a state directory that can change at the same size, apart from the database and the volumes."""

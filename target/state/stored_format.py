@@ -16,8 +16,8 @@ from target.migrations.state.conversion import StateConversion, WrittenConfigura
 from target.migrations.state.steps import STATE_CHAIN, identify_unnumbered
 from target.state.metadata_database import RECREATE_HINT, describe_unusable
 from target.state.reserve import lending_reserve
-from target.volumes.two_pass_copy import leave_empty_log
-from target.volumes.volume_identity import write_volume_id
+from target.volumes.companions.volume_identity import write_volume_id
+from target.volumes.copies.two_pass_copy import leave_empty_log
 
 log = logging.getLogger("pairvol.array")
 

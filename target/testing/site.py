@@ -19,7 +19,7 @@ from storage_model.protocol.pair_status import PairStatus
 from target.api.client import ApiClient
 from target.api.command import CommandSpec
 from target.api.commands.hosts import HOST_ADD, HostAddRequest
-from target.array.peer import Peer
+from target.array.peering.peer import Peer
 from target.assembly.config_source import ConfigSource
 from target.emulator.control.lookup import find_unit
 from target.emulator.control.testbed import Testbed

@@ -20,7 +20,7 @@ from storage_model.process.locations import fix_for_path
 from storage_model.process.secret_files import read_secret_file
 from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent, MediumFailure, Pieces
 from target.volume import Volume, VolumeFilter
-from target.volumes.companion_files import KEY_SUFFIX
+from target.volumes.companions.companion_files import KEY_SUFFIX
 
 KEY_BYTES = 64
 """Two AES-256 keys."""

@@ -197,9 +197,9 @@ def test_glossary_defines_each_term_once() -> None:
     assert len(terms) == len(set(terms))
 
 
-def test_index_of_findings_has_one_complete_row_per_script() -> None:
-    rows = page("findings/README.md").table("script", "software", "behaviour", "what pairvol does")
-    scripts = sorted((ROOT / "findings").glob("*.sh"))
+def test_index_of_upstream_bugs_has_one_complete_row_per_script() -> None:
+    rows = page("tests/upstream_bugs/README.md").table("script", "software", "behaviour", "what pairvol does")
+    scripts = sorted((ROOT / "tests/upstream_bugs").glob("*.sh"))
     assert [row[0] for row in rows] == [f"[{script.stem}]({script.name})" for script in scripts]
 
     for script, (_, software, behaviour, response) in zip(scripts, rows, strict=True):

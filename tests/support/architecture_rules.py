@@ -60,9 +60,7 @@ PROCESS_PACKAGE = "storage_model.process"
 PROCESS_THIRD_PARTY = frozenset({"aiohappyeyeballs", "aiomqtt"})
 IMPURE_BUILTINS = frozenset({"open", "print", "input", "breakpoint", "exec", "eval", "__import__"})
 
-TOP_LEVEL = frozenset(
-    {"pyproject.toml", "README.md", "LICENSE", "CHANGELOG.md", "scripts", "tests", "findings", *PACKAGES}
-)
+TOP_LEVEL = frozenset({"pyproject.toml", "README.md", "LICENSE", "CHANGELOG.md", "scripts", "tests", *PACKAGES})
 
 
 class Kind(Enum):

@@ -24,10 +24,9 @@ CHECKED = (
     "target/health/",
     "target/management/",
     "target/configuration/volume_files.py",
-    "target/state/closed_volumes.py",
-    "target/state/served_files.py",
+    "target/store_identity/",
 )
-EXEMPT = ("target/management/setup/", "target/volumes/bitmap_file.py")
+EXEMPT = ("target/management/setup/", "target/volumes/bitmaps/bitmap_file.py")
 """``pairvol init`` and ``join`` run outside the array. Bitmaps are in the state directory, which has a watchdog."""
 LIBRARIES = ("target/volumes/", "target/snapshots/file_store.py")
 """The files whose blocking functions the checked ones import."""

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from target.assembly.config_source import ConfigSource
 from target.cli.check import check_start
-from target.command_line.array_options import parse_array_arguments
+from target.command_framework.array_options import parse_array_arguments
 from target.configuration.config import ArrayConfig, parse_config_text, read_document
 from target.migrations.state.conversion import WrittenConfiguration
 from target.state.stored_format import plan_conversion

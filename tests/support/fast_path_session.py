@@ -27,8 +27,9 @@ from target.runtime.event_loop import new_event_loop
 from target.scsi.device_server import DeviceServer
 from target.scsi.fast_path_unit import FastPathUnit
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
-from target.volumes import blocking_io, file_system
+from target.volumes.file_io import blocking_io
 from target.volumes.file_volume import FileVolume
+from target.volumes.linux import file_system
 from tests.support.cdbs import TEST_UNIT_READY
 from tests.support.iscsi_driver import NAMES, TARGET
 from tests.support.portal_client import PortalClient

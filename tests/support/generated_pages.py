@@ -29,7 +29,7 @@ from storage_model.site_names import SiteNames
 from target.api.health_report import ClusterHealth, NodeHealth, ScheduleSummary
 from target.api.schedule_status import ScheduleKind, ScheduleStatus
 from target.cli.table import load_commands
-from target.command_line.command import Command
+from target.command_framework.command import Command
 from target.configuration.config import list_sections
 from target.configuration.schema import Key, Table, list_keys, write_value
 from target.emulator.checks.rules import RFC, Rule

@@ -16,7 +16,7 @@ from textwrap import dedent
 from target.testing.harness.processes import ROOT
 
 __all__ = ["MANUAL", "ROOT", "Block", "Page", "Section", "find_section", "is_printed", "masked", "page", "pages"]
-DIRECTORIES = ("target", "initiator_shim", "storage_model", "scripts", "tests", "findings")
+DIRECTORIES = ("target", "initiator_shim", "storage_model", "scripts", "tests")
 MANUAL = ROOT / "target/docs"
 
 _FENCE = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)

@@ -5,7 +5,7 @@ import runpy
 import sys
 from pathlib import Path
 
-from target.array.peer import Peer
+from target.array.peering.peer import Peer
 from target.testing.harness.waiting import wait_until
 
 DELAYED = "the first contact is delayed"

@@ -15,7 +15,7 @@ import pytest
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import SnapshotExport
 from storage_model.volume import MAX_STATUS_EXTENTS
-from target.array.snapshot_exports import ExportedVolume
+from target.array.snapshots.snapshot_exports import ExportedVolume
 from target.emulator.faults.write_cache import WriteCache
 from target.replication.data_path.paired_volume import PairedVolume
 from target.snapshots.array_snapshots import ArraySnapshots

@@ -6,7 +6,9 @@ from typing import cast
 import pytest
 
 from target.runtime.loop_handoff import Handoff, HandoffLoop, current_handoff
-from target.volumes import file_system, file_volume, inline_io
+from target.volumes import file_volume
+from target.volumes.file_io import inline_io
+from target.volumes.linux import file_system
 
 
 @pytest.fixture

@@ -52,9 +52,9 @@ The changelog must announce each.
 
 _AREAS = {
     r"storage_model\.formats(\.Request)?$": ("link",),
-    r"target\.command_line": (),
+    r"target\.command_framework": (),
     r"target\.migrations": (),  # formats of the past
-    r"target\.volumes\.(allocation|qemu_locks)": (),  # structures of the kernel
+    r"target\.volumes\.linux\.(allocation|qemu_locks)": (),  # structures of the kernel
     r"storage_model\.(standards|options\.(?!token)|formats)|target\.(cli|iscsi|runtime|testing|scsi\.(?!unit))": (),
     r"target\.ceph": ("ceph",),
     r"target\.backup\.(vault\.packs|model\.(records|policy\.(Policy|RestoreHold)$))": ("vault",),

@@ -19,7 +19,7 @@ from target.scsi.unit.sanitize_state import EraseMethod, MediumOperation
 from target.state.metadata_store import MetadataStore
 from target.state.site_files import SiteFiles
 from target.state.stored_format import METADATA_FILE
-from target.volumes.volume_identity import read_volume_id
+from target.volumes.companions.volume_identity import read_volume_id
 from tests.upgrade.sample_site import unpack_site
 
 A = ITNexus("iqn.x:a", bytes.fromhex("00023d000001"), 2)

@@ -23,10 +23,9 @@ from storage_model.volume import MediumFailure
 from target.api.plan import Loss, LossKind, Plan
 from target.api.site_facts import CauseKind
 from target.array.array import Array
-from target.array.offline_volumes import OfflineCause
-from target.array.peer import Peer
-from target.array.served_volume import ServedVolume
-from target.array.store_identity import StoreRefused
+from target.array.peering.peer import Peer
+from target.array.serving.offline_volumes import OfflineCause
+from target.array.serving.served_volume import ServedVolume
 from target.backup.model.requests import BackupRestoreRequest
 from target.catalog.groups import Member
 from target.catalog.settings import Mode
@@ -48,7 +47,8 @@ from target.management.reconcile.stores import list_overwrite_losses
 from target.replication.control.store_change import locked_for_store_change
 from target.replication.resync.data_scan import Content
 from target.snapshots.file_store import SnapshotsUnavailable
-from target.state.store_verdict import StoreVerdict
+from target.store_identity.examination import StoreRefused
+from target.store_identity.verdict import StoreVerdict
 
 PEER_SILENCE_SECONDS = 1.5 * WITNESS_POLLS_PER_INCREMENT * WITNESS_POLL_INTERVAL_SECONDS
 """The time within which a running peer increments its witness counter."""

@@ -28,7 +28,7 @@ from target.api.commands.snapshot import SnapshotInfo
 from target.api.plan import Loss, LossKind, Plan, SpaceNeed
 from target.api.progress import Progress
 from target.array.array import Array
-from target.array.restore_sources import SnapshotSource, UnfinishedPoint, list_unfinished
+from target.array.restores.restore_sources import SnapshotSource, UnfinishedPoint, list_unfinished
 from target.backup.data_path.copier import Copier, measure_data
 from target.backup.data_path.images import VaultImage, VolumeImage
 from target.backup.data_path.overwrite import measure_point_restore

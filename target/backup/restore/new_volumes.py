@@ -26,7 +26,7 @@ from storage_model.pair.restored_wwid import make_restored_wwid
 from storage_model.volume import SpaceExhausted, VolumeError
 from target.api.commands.volumes import VolumeResult
 from target.api.plan import Loss, LossKind, Plan, SpaceNeed
-from target.array.served_volume import ServedVolume
+from target.array.serving.served_volume import ServedVolume
 from target.backup.data_path.copier import measure_data
 from target.backup.data_path.images import VaultImage, VolumeImage
 from target.backup.data_path.transfer import name_point
@@ -59,8 +59,8 @@ from target.management.commands.volume_facts import inspect_sites, open_volume
 from target.management.execution.context import Context, Wait, intent
 from target.management.execution.space import list_store_needs
 from target.management.reconcile.site_volume import SiteVolume, abandon_restored, create_volumes, show_restored
+from target.volumes.companions.volume_identity import generate_volume_id
 from target.volumes.store_access import access_store
-from target.volumes.volume_identity import generate_volume_id
 
 log = logging.getLogger("pairvol.backup")
 

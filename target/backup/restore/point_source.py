@@ -19,8 +19,8 @@ from storage_model.formats import Message
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import PointRestore, SnapshotKind
 from storage_model.volume import MediumFailure, VolumeError
-from target.array.restore_sources import ListChanges, RemoteSource, RestoreProgress, UnfinishedPoint
-from target.array.served_volume import ServedVolume
+from target.array.restores.restore_sources import ListChanges, RemoteSource, RestoreProgress, UnfinishedPoint
+from target.array.serving.served_volume import ServedVolume
 from target.array.volumes import ServedVolumes
 from target.backup.data_path.copier import Copier
 from target.backup.data_path.overwrite import RestoredImage, RestoreWrites, UnexpectedData

@@ -19,7 +19,7 @@ from storage_model.pair.record import MIRRORED_STATES
 from storage_model.pair.replica_state import DataState
 from target.api.schedule_status import NewerPoint, ScheduleKind, ScheduleStatus
 from target.array.array import Array
-from target.array.served_volume import ServedVolume, make_throttle
+from target.array.serving.served_volume import ServedVolume, make_throttle
 from target.array.snapshot_operations import check_consistent
 from target.backup.data_path.copier import Copier
 from target.backup.data_path.peer_tracking import PeerTrackers

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from storage_model.errors import UserError
 from storage_model.pair.states import PairRole, PairState
 from target.array.array import Array
-from target.array.served_volume import ServedVolume
+from target.array.serving.served_volume import ServedVolume
 from target.backup.data_path.peer_tracking import FollowRequest, InheritRequest
 from target.management.execution.context import Context, require_trusted_link, step
 from target.replication.replica.replica import Replica

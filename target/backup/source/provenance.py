@@ -14,7 +14,7 @@ from storage_model.pair.replica_state import DataState, compute_replica_state
 from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.wwid_history import get_wwid_history
 from target.array.array import Array
-from target.array.served_volume import ServedVolume
+from target.array.serving.served_volume import ServedVolume
 from target.backup.model.lineage import IntactStore, Mark
 from target.backup.model.protocol import MAX_LACKING, Provenance, Sender
 from target.runtime.shielding import shield

@@ -18,7 +18,7 @@ from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
 from target.backup.vault.deleted_files import DeletedFiles
 from target.backup.vault.files import TEMPORARY, Place
 from target.runtime.worker_threads import WorkerThreads
-from target.volumes.file_system import (
+from target.volumes.linux.file_system import (
     FILE_BLOCK_BYTES,
     FileExtents,
     count_allocated_bytes,

@@ -18,7 +18,7 @@ from storage_model.volume import SpaceExhausted, VolumeError
 from target.api.commands.volumes import VOLUME_FLATTEN, VolumeFlattenRequest, VolumeFlattenResult
 from target.api.plan import Loss, LossKind, Plan
 from target.api.progress import Progress
-from target.array.served_volume import ServedVolume
+from target.array.serving.served_volume import ServedVolume
 from target.catalog.groups import Group
 from target.configuration.volumes import PointUse, SourcePoint
 from target.management.commands.snapshots import report_while

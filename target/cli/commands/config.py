@@ -10,9 +10,9 @@ from storage_model.quoting import escape_controls
 from storage_model.shell import join_lines
 from target.api.commands.configuration import CONFIG_SHOW, RELOAD, ReloadResult
 from target.api.protocol import JsonObject
-from target.command_line.client import array_command
-from target.command_line.command import SURPLUS_WORD, LocalCommand
-from target.command_line.connection import SiteRule, select_state_dir
+from target.command_framework.client import array_command
+from target.command_framework.command import SURPLUS_WORD, LocalCommand
+from target.command_framework.connection import SiteRule, select_state_dir
 from target.management.pair_control.exit_codes import OK
 
 
@@ -56,7 +56,7 @@ def _print_example(args: argparse.Namespace) -> int:
 
 
 def _add_check_arguments(parser: argparse.ArgumentParser) -> None:
-    from target.command_line.array_options import add_array_arguments  # slow to import
+    from target.command_framework.array_options import add_array_arguments  # slow to import
 
     add_array_arguments(parser)
 

@@ -3,7 +3,7 @@
 import argparse
 
 from storage_model.errors import UserError
-from target.command_line.command import LocalCommand
+from target.command_framework.command import LocalCommand
 from target.demo.options import SITE_NAMES, Options
 
 _EPILOG = """\

@@ -12,8 +12,8 @@ from storage_model.errors import UserError
 from target.api.client import ApiClient
 from target.api.commands.events import EVENTS, Event, EventsRequest, EventsResult
 from target.catalog.periods import parse_interval
-from target.command_line.client import Call, choosing_command, print_result
-from target.command_line.connection import SiteRule
+from target.command_framework.client import Call, choosing_command, print_result
+from target.command_framework.connection import SiteRule
 from target.events.summary import LiveSummary, summarize
 from target.runtime.output.blocks import BAD, WARNING, Block, Paragraph, Styled
 from target.runtime.output.times import TimeForm, format_time

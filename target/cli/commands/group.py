@@ -3,7 +3,7 @@
 import argparse
 
 from target.api.commands.groups import GROUP_RENAME, GroupRenameResult
-from target.command_line.client import array_command
+from target.command_framework.client import array_command
 
 _EPILOG = """\
 The volumes stay in service, and the winner of the group's quorum disk keeps fencing all other hosts. The hosts,

@@ -3,7 +3,7 @@
 import argparse
 
 from storage_model.errors import UserError
-from target.command_line.command import LocalCommand
+from target.command_framework.command import LocalCommand
 
 _DESCRIPTION = """\
 Download, verify and install the Debian system of the fixtures linux_host and linux_cluster, boot it once, and

@@ -25,9 +25,9 @@ from target.api.commands.hosts import (
 )
 from target.catalog.catalog import Account
 from target.cli.host_setup.script import format_script, list_logins, list_warnings
-from target.command_line.client import Call, array_command, choosing_command
-from target.command_line.command import SURPLUS_WORD
-from target.command_line.connection import SiteRule
+from target.command_framework.client import Call, array_command, choosing_command
+from target.command_framework.command import SURPLUS_WORD
+from target.command_framework.connection import SiteRule
 from target.runtime.output.blocks import GOOD, WARNING, Cell, Output, Paragraph, Styled, Table
 
 _ADD_EPILOG = """\

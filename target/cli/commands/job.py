@@ -3,9 +3,9 @@
 import argparse
 
 from target.api.commands.job import JOB_CANCEL, JOB_LIST, CancelResult, JobInfo, JobList
-from target.command_line.client import array_command
-from target.command_line.connection import SiteRule
-from target.command_line.progress_view import format_progress
+from target.command_framework.client import array_command
+from target.command_framework.connection import SiteRule
+from target.command_framework.progress_view import format_progress
 from target.runtime.output.blocks import Output, Table
 from target.runtime.output.times import format_time
 

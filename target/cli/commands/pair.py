@@ -25,10 +25,10 @@ from target.api.commands.pair import (
     WaitState,
 )
 from target.api.health_report import VolumeHealth
-from target.command_line.client import add_name, array_command
-from target.command_line.command import SURPLUS_WORD
-from target.command_line.connection import SiteRule, parse_seconds
-from target.command_line.selection import add_owner
+from target.command_framework.client import add_name, array_command
+from target.command_framework.command import SURPLUS_WORD
+from target.command_framework.connection import SiteRule, parse_seconds
+from target.command_framework.selection import add_owner
 from target.management.pair_control.commands import check_resync
 from target.management.pair_control.exit_codes import NOT_REACHED, OK
 from target.management.pair_control.steps import parse_owner

@@ -15,10 +15,10 @@ from target.cli.paths.grants import Grants, Holder, Installation, open_grants
 from target.cli.paths.needs import Need
 from target.cli.paths.permissions import PathUse, ServiceAccount
 from target.cli.systemd import ARRAY_SERVICE
-from target.command_line.command import LocalCommand
+from target.command_framework.command import LocalCommand
 from target.runtime.output.blocks import Table
 from target.runtime.output.streams import render
-from target.volumes.block_device import find_stable_path
+from target.volumes.linux.block_device import find_stable_path
 
 _GRANT_EPILOG = """\
 Commands that name a path grant it themselves if they run with sudo. An error of the array shows this command if a grant

@@ -21,8 +21,8 @@ from storage_model.shell import format_command
 from target.assembly.config_source import ConfigSource
 from target.cli.array import parse_fault_control, serving
 from target.cli.commands.serve import VOLUME_SETTING_ADVICE
-from target.command_line.array_options import add_array_arguments
-from target.command_line.command import LocalCommand, print_error
+from target.command_framework.array_options import add_array_arguments
+from target.command_framework.command import LocalCommand, print_error
 from target.emulator.checks.rules import MUST, Rule, parse_rules
 from target.emulator.control.testbed import Testbed
 from target.iscsi import trace_output

@@ -1,8 +1,8 @@
 """The command ``pairvol serve``. [IO]"""
 
 from target.cli.array import serve
-from target.command_line.array_options import add_array_arguments
-from target.command_line.command import SURPLUS_WORD, LocalCommand
+from target.command_framework.array_options import add_array_arguments
+from target.command_framework.command import SURPLUS_WORD, LocalCommand
 from target.configuration.options import describe_setting, list_volume_settings
 
 VOLUME_SETTING_ADVICE = {

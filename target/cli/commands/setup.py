@@ -18,8 +18,8 @@ from storage_model.shell import format_command, join_lines
 from target.api.commands.configuration import POOL_PREFIX
 from target.api.protocol import JsonObject
 from target.cli.systemd import ARRAY_SERVICE
-from target.command_line.command import LocalCommand
-from target.command_line.confirmation import add_confirmations
+from target.command_framework.command import LocalCommand
+from target.command_framework.confirmation import add_confirmations
 from target.management.setup.options import DEFAULT_RETENTION, LINK_PORT, VAULT_PORT
 from target.runtime.output.times import TimeForm, format_time
 

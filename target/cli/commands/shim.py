@@ -26,7 +26,7 @@ from storage_model.process.standard_streams import non_blocking_streams
 from storage_model.process.user_files import require_text
 from target.api.prompt import read_token
 from target.cli.systemd import INSTALLED_UNITS, SHIM_SERVICE, install_file
-from target.command_line.command import LocalCommand
+from target.command_framework.command import LocalCommand
 
 _LOCAL_ARRAY = Address("127.0.0.1", ISCSI_PORT)
 _SERVICE_TOKEN = Path("/etc/pairvol/shim.token")

@@ -48,9 +48,9 @@ from target.api.commands.site import (
 )
 from target.api.protocol import DEFAULT_API_PORT
 from target.cli.commands.setup import add_state_arguments, add_store_arguments, check_store_arguments, run_setup
-from target.command_line.client import Call, array_command, choosing_command
-from target.command_line.command import LocalCommand
-from target.command_line.connection import SiteRule, select_state_dir
+from target.command_framework.client import Call, array_command, choosing_command
+from target.command_framework.command import LocalCommand
+from target.command_framework.connection import SiteRule, select_state_dir
 from target.runtime.output.blocks import BAD, GOOD, Block, Cell, Output, Styled, Table
 from target.runtime.output.times import TimeForm, format_time
 

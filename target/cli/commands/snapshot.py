@@ -19,9 +19,9 @@ from target.api.commands.snapshot import (
     SnapshotList,
     SnapshotResult,
 )
-from target.command_line.client import Call, array_command, choosing_command
-from target.command_line.connection import SiteRule
-from target.command_line.snapshot_text import AT_HELP, KEEP_HELP, NAME_HELP, add_notes, format_restored_volumes
+from target.command_framework.client import Call, array_command, choosing_command
+from target.command_framework.connection import SiteRule
+from target.command_framework.snapshot_text import AT_HELP, KEEP_HELP, NAME_HELP, add_notes, format_restored_volumes
 from target.runtime.output.blocks import BAD, GOOD, WARNING, Block, Paragraph, Styled, Table
 from target.runtime.output.times import format_time
 

@@ -5,8 +5,8 @@ import json
 
 from storage_model.shell import format_command
 from target.api.commands.api_access import TOKEN_ADD, TOKEN_REMOVE, ApiSite, TokenAddResult, TokenRemoveResult
-from target.command_line.client import array_command
-from target.command_line.connection import SiteRule
+from target.command_framework.client import array_command
+from target.command_framework.connection import SiteRule
 
 _ADD_EPILOG = """\
 example:

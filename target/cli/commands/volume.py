@@ -41,15 +41,15 @@ from target.api.commands.volumes import (
 from target.catalog.settings import Fence, Mode, ReadMode
 from target.catalog.tuning import DEFAULT, NO_TUNING, list_options, spell_option
 from target.cli.commands.pair import VERIFY
-from target.command_line.client import Call, array_command, choosing_command
-from target.command_line.command import SURPLUS_WORD
-from target.command_line.connection import SiteRule
-from target.command_line.portal_command import run_with_cdbs
+from target.command_framework.client import Call, array_command, choosing_command
+from target.command_framework.command import SURPLUS_WORD
+from target.command_framework.connection import SiteRule
+from target.command_framework.portal_command import run_with_cdbs
 from target.health.cli.view import style_state
 from target.management.pair_control.commands import activate
 from target.management.pair_control.exit_codes import NOT_REACHED, OK
 from target.runtime.output.blocks import Output, Paragraph, Table
-from target.volumes.block_device import find_stable_path
+from target.volumes.linux.block_device import find_stable_path
 
 _MODES = "--active-active, --active-passive or --local"
 _MODE_ADVICE = {"--mode": _MODES}

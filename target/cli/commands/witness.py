@@ -20,9 +20,9 @@ from target.api.prompt import confirm_plan
 from target.catalog.witness import WitnessSettings
 from target.cli.commands.setup import parse_port, warn_if_loopback_name
 from target.cli.systemd import WITNESS_SERVICE
-from target.command_line.client import array_command
-from target.command_line.command import LocalCommand
-from target.command_line.confirmation import add_confirmations, read_consent
+from target.command_framework.client import array_command
+from target.command_framework.command import LocalCommand
+from target.command_framework.confirmation import add_confirmations, read_consent
 from target.management.setup.options import WITNESS_PORT
 
 MAX_WITNESS_FILE_BYTES = 16 << 10

@@ -22,9 +22,9 @@ from target.cli.paths.grants import Installation, granted_for_command, granted_f
 from target.cli.paths.hiding import advise_filters
 from target.cli.paths.needs import Need, list_ceph_needs
 from target.cli.paths.permissions import PathUse, ServiceAccount
-from target.command_line.command import print_error
-from target.volumes.block_device import find_stable_path, is_block_device
-from target.volumes.private_files import adopt_file, read_shared_bits
+from target.command_framework.command import print_error
+from target.volumes.linux.block_device import find_stable_path, is_block_device
+from target.volumes.opening.private_files import adopt_file, read_shared_bits
 from target.volumes.store_access import access_store
 
 

@@ -44,7 +44,7 @@ from target.cli.paths.permissions import (
     make_volume_private,
     undo_change,
 )
-from target.volumes.path_errors import explain_open_error
+from target.volumes.opening.path_errors import explain_open_error
 from target.volumes.store_access import StoreUnresponsive, access_store
 
 MAX_GRANTS = 4096

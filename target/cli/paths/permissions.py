@@ -27,10 +27,15 @@ from storage_model.options.text import decode_text
 from storage_model.process.user_files import read_limited
 from storage_model.shell import format_command
 from target.cli.paths.resolution import Node, Resolution, resolve
-from target.volumes.acl import ACL_XATTR, READ, SEARCH, WRITE, get_user_permissions, set_user_permissions
-from target.volumes.block_device import is_missing_device
-from target.volumes.companion_files import ATOMIC_LOG_SUFFIX, KEY_SUFFIX, SIDE_DIRECTORY_SUFFIX, mark_as_placeholder
-from target.volumes.private_files import make_private, read_acl
+from target.volumes.companions.companion_files import (
+    ATOMIC_LOG_SUFFIX,
+    KEY_SUFFIX,
+    SIDE_DIRECTORY_SUFFIX,
+    mark_as_placeholder,
+)
+from target.volumes.linux.acl import ACL_XATTR, READ, SEARCH, WRITE, get_user_permissions, set_user_permissions
+from target.volumes.linux.block_device import is_missing_device
+from target.volumes.opening.private_files import make_private, read_acl
 
 
 class PathUse(StrEnum):

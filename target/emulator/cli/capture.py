@@ -19,7 +19,7 @@ from storage_model.errors import PairvolError, UserError
 from storage_model.options.address import Address
 from storage_model.standards.iscsi_codes import LoginStatus
 from storage_model.standards.iscsi_text import KEYS, parse_number
-from target.command_line.command import LocalCommand, print_error
+from target.command_framework.command import LocalCommand, print_error
 from target.configuration.login import LoginConfig
 from target.configuration.schema import Document, Origin, list_keys, read_table
 from target.configuration.volumes import MAX_LUN

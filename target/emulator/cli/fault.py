@@ -12,9 +12,9 @@ from storage_model.standards.scsi_sense import AscAscq
 from target.api.array_report import UnitReport
 from target.api.command import IS_CHANGED
 from target.api.plan import Plan
-from target.command_line.client import ScsiCommand, add_json, print_plan
-from target.command_line.connection import SiteRule
-from target.command_line.scsi_pairs import ScsiPairs
+from target.command_framework.client import ScsiCommand, add_json, print_plan
+from target.command_framework.connection import SiteRule
+from target.command_framework.scsi_pairs import ScsiPairs
 from target.emulator.faults.syntax import parse_fault
 from target.management.pair_control.exit_codes import OK
 from target.management.pair_control.hints import general_hint

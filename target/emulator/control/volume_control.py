@@ -12,7 +12,7 @@ from storage_model.pair.states import PairRole
 from storage_model.shell import format_command
 from target.array.array import Array
 from target.array.reload import Reloader
-from target.array.served_volume import ServedVolume
+from target.array.serving.served_volume import ServedVolume
 from target.configuration.config import ArrayConfig, assign_default_files
 from target.configuration.exposure import check_exposure
 from target.configuration.lun_history import first_free

@@ -11,7 +11,7 @@ from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent
 from target.emulator.crash_states.model import LUN_SPAN, CrashModel, Cut, Piece
 from target.emulator.crash_states.recorder import Record
 from target.volume import Volume, VolumeFilter
-from target.volumes.file_system import FileExtents, is_on_memory_fs, is_open_for_writing
+from target.volumes.linux.file_system import FileExtents, is_on_memory_fs, is_open_for_writing
 
 _COMPARED_BYTES = 64 << 10
 """Longer buffers miss the CPU's cache, and get new pages for each read."""

@@ -23,7 +23,7 @@ from storage_model.errors import UserError
 from storage_model.standards.scsi_cdb import FUA, decode_block_cdb
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MAX_STATUS_EXTENTS, Buffer, Extent
-from target.array.served_volume import ServedVolume
+from target.array.serving.served_volume import ServedVolume
 from target.emulator.crash_states.model import LUN_SPAN, PIECE_BYTES, Stage, Write
 from target.emulator.faults.write_cache import WriteCache
 from target.iscsi.request_history import describe_command

@@ -12,10 +12,10 @@ from storage_model.errors import UserError
 from target.api.client import ApiClient
 from target.api.commands.status import HEALTH, STATUS, HealthRequest, Status, StatusRequest
 from target.api.health_report import Health
-from target.command_line.client import ApiCommand, add_json, add_name, print_result
-from target.command_line.connection import SiteRule, parse_seconds
-from target.command_line.progress_view import RateEstimator, present_progress
-from target.command_line.scsi_pairs import ScsiPairs
+from target.command_framework.client import ApiCommand, add_json, add_name, print_result
+from target.command_framework.connection import SiteRule, parse_seconds
+from target.command_framework.progress_view import RateEstimator, present_progress
+from target.command_framework.scsi_pairs import ScsiPairs
 from target.health.cli.array_view import format_array_report
 from target.health.cli.io_view import format_io
 from target.health.cli.view import present_health, present_status

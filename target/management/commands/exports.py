@@ -33,15 +33,15 @@ from target.api.commands.hosts import expand_short_name
 from target.api.commands.snapshot import SnapshotRequest
 from target.api.plan import Loss, LossKind, Plan
 from target.array.portals import list_portals
-from target.array.snapshot_exports import HIGHEST_EXPORT_LUN, make_export_identity
 from target.array.snapshot_operations import find_snapshot
+from target.array.snapshots.snapshot_exports import HIGHEST_EXPORT_LUN, make_export_identity
 from target.configuration.config import check_iqn
 from target.iscsi.access import ALLOW_ALL, NOBODY, AccessRule
 from target.management.commands.lun_space import inspect_peer, is_target_shared, list_private_luns
 from target.management.commands.snapshots import execute_at_site, list_space_needs
 from target.management.execution.context import Context, handles, step
 from target.scsi.unit.lun_mask import NO_RULES
-from target.volumes.volume_identity import generate_volume_id
+from target.volumes.companions.volume_identity import generate_volume_id
 
 MIN_DEFAULT_QUOTA_BYTES = 1 << 30
 DEFAULT_QUOTA_DIVISOR = 10

@@ -21,7 +21,7 @@ from target.api.commands.link import (
     LinkTrustResult,
 )
 from target.api.plan import Plan
-from target.array.peer import Peer
+from target.array.peering.peer import Peer
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.site_record import Setup
 from target.management.execution.context import (

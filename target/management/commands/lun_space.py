@@ -8,7 +8,7 @@ free at both. A disconnected site chooses from a range that its peer does not us
 from contextlib import suppress
 
 from storage_model.errors import UserError
-from target.array.snapshot_exports import HIGHEST_EXPORT_LUN
+from target.array.snapshots.snapshot_exports import HIGHEST_EXPORT_LUN
 from target.management.commands.volume_facts import InspectedSite, inspect_sites
 from target.management.execution.context import Context
 

@@ -19,9 +19,9 @@ from target.api.commands.hosts import list_replacement_steps
 from target.api.commands.snapshot import SNAPSHOT_RESTORE, RestoreRequest, RestoreResult, SnapshotInfo
 from target.api.plan import Loss, LossKind, Plan, SpaceNeed, name_omitted_member
 from target.array.array import Array
-from target.array.restore_pairs import SETTLE_SECONDS, RestoredPairs
-from target.array.restore_sources import RestoreSource, RestoreSubject, SnapshotSource
-from target.array.served_volume import ServedVolume
+from target.array.restores.restore_pairs import SETTLE_SECONDS, RestoredPairs
+from target.array.restores.restore_sources import RestoreSource, RestoreSubject, SnapshotSource
+from target.array.serving.served_volume import ServedVolume
 from target.array.snapshot_operations import find_snapshot, find_volumes
 from target.catalog.catalog import Catalog
 from target.catalog.groups import Groups
@@ -417,7 +417,7 @@ async def resume_restore(context: Context, request: _Restoration) -> None:
     A restore splits its pairs, and swaps those in ``request.borrowed`` to make this site their primary. This function
     resyncs them and swaps them back. They are not swapped back if the peer stays away, or after a takeover.
 
-    ``target.array.restore`` itself continues a restore that has begun to change its volumes.
+    ``target.array.restores.restore`` itself continues a restore that has begun to change its volumes.
     """
     if request.borrowed and not await _wait_for_peer(context):
         log.warning("%s: this site stays the primary after the restore, because its peer is away", request.subject)

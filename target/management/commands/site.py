@@ -24,7 +24,7 @@ from target.api.commands.site import (
     SiteRequest,
 )
 from target.api.plan import Loss, LossKind, Plan
-from target.array.peer import Peer
+from target.array.peering.peer import Peer
 from target.array.portals import list_portals
 from target.configuration.config import ArrayConfig
 from target.management.commands.link import is_this_site, require_setup, wait_until

@@ -16,7 +16,7 @@ from target.api.commands.schedule import (
 from target.api.commands.snapshot import SnapshotListRequest
 from target.api.plan import Loss, LossKind, Plan
 from target.api.schedule_status import ScheduleKind
-from target.array.served_volume import ServedVolume
+from target.array.serving.served_volume import ServedVolume
 from target.array.snapshot_operations import find_volumes
 from target.catalog.catalog import SCHEDULE, BackupSchedule, Catalog, Schedule, SnapshotSchedule, name_entry
 from target.catalog.periods import (

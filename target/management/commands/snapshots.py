@@ -28,7 +28,7 @@ from target.api.commands.snapshot import (
 from target.api.plan import Loss, LossKind, Plan, SpaceNeed
 from target.api.progress import Progress
 from target.array.array import Array
-from target.array.restore_pairs import is_left_behind
+from target.array.restores.restore_pairs import is_left_behind
 from target.array.snapshot_operations import (
     check_creation,
     check_deletion,

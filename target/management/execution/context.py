@@ -30,7 +30,7 @@ from target.replication.link.interface import LinkDown
 from target.replication.link.rpc import RpcConnection
 
 if TYPE_CHECKING:
-    from target.array.peer import Peer
+    from target.array.peering.peer import Peer
     from target.management.execution.scheduler import Scheduler
 
 QUERY_TIMEOUT_SECONDS = 3.0

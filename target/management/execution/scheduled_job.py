@@ -23,7 +23,7 @@ from storage_model.pair.states import PairRole
 from storage_model.volume import VolumeError
 from target.api.schedule_status import ScheduleKind, ScheduleStatus
 from target.array.array import Array
-from target.array.served_volume import ServedVolume
+from target.array.serving.served_volume import ServedVolume
 from target.catalog.catalog import BackupSchedule, SnapshotSchedule
 from target.catalog.periods import find_period
 from target.catalog.settings import Mode

@@ -11,8 +11,8 @@ from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
 from target.api.plan import SpaceNeed
 from target.array.array import Array
-from target.volumes.block_device import is_block_device
-from target.volumes.file_system import count_allocated_bytes
+from target.volumes.linux.block_device import is_block_device
+from target.volumes.linux.file_system import count_allocated_bytes
 from target.volumes.store_access import StoreUnresponsive, access_store
 
 

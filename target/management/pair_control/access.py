@@ -1,6 +1,6 @@
 """The interface through which the operations on pairs reach an array, and the one through which they report. [C]
 
-``pairvol cci`` implements :class:`PairAccess` with the vendor CDBs (``target/command_line/scsi_pairs.py``). The
+``pairvol cci`` implements :class:`PairAccess` with the vendor CDBs (``target/command_framework/scsi_pairs.py``). The
 commands that run in the array call its pairs directly (``target/management/commands/array_pairs.py``).
 """
 

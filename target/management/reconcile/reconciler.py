@@ -54,7 +54,7 @@ from target.management.reconcile.site_volume import SiteVolume, configure_volume
 from target.replication.control.control import PairControl
 from target.replication.link.interface import LinkDown
 from target.replication.replica import failover_state, record_changes
-from target.volumes.volume_identity import generate_volume_id
+from target.volumes.companions.volume_identity import generate_volume_id
 
 log = logging.getLogger("pairvol.catalog")
 

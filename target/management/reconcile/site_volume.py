@@ -20,8 +20,8 @@ from storage_model.shell import format_command
 from storage_model.snapshot import SnapshotState
 from storage_model.volume import VolumeError
 from target.array.array import Array
-from target.array.backends import BackingStore
 from target.array.reload import Preparation, Reloader, Undoing
+from target.array.stores.backends import BackingStore
 from target.catalog.settings import VolumeSettings
 from target.catalog.versions import Change
 from target.ceph.rbd_volume import RbdVolume
@@ -44,11 +44,11 @@ from target.management.reconcile.stores import (
 from target.replication.control.control import PairControl
 from target.replication.replica import divergence, quorum_state
 from target.state.content_record import ContentRecord
-from target.volumes.companion_files import is_taken
-from target.volumes.file_opening import declare_raw, probe_file
+from target.volumes.companions.companion_files import is_taken
 from target.volumes.file_volume import FileVolume
-from target.volumes.network_volume import NetworkVolume
-from target.volumes.private_files import adopt_file, check_can_be_private
+from target.volumes.network.network_volume import NetworkVolume
+from target.volumes.opening.file_opening import declare_raw, probe_file
+from target.volumes.opening.private_files import adopt_file, check_can_be_private
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
 
 log = logging.getLogger("pairvol.management")

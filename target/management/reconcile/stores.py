@@ -18,14 +18,14 @@ from target.ceph.connection import ImageName
 from target.ceph.rbd_pool import RbdPool
 from target.configuration.site_record import DefaultStore, Store
 from target.replication.resync.data_scan import Content, scan_content
-from target.volumes.atomic_write_log import log_path
-from target.volumes.block_device import is_block_device
-from target.volumes.companion_files import REGION_MAP_SUFFIX, delete_volume_file, is_taken
+from target.volumes.companions.atomic_write_log import log_path
+from target.volumes.companions.companion_files import REGION_MAP_SUFFIX, delete_volume_file, is_taken
+from target.volumes.companions.volume_identity import sidecar_path
 from target.volumes.encrypted_volume import key_path
-from target.volumes.file_opening import file_size, open_descriptor
 from target.volumes.file_volume import FileVolume
+from target.volumes.linux.block_device import is_block_device
+from target.volumes.opening.file_opening import file_size, open_descriptor
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
-from target.volumes.volume_identity import sidecar_path
 
 MAX_GENERATED_NAMES = 1000
 

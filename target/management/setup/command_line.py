@@ -21,7 +21,7 @@ from target.configuration.witness import WitnessConfig
 from target.management.setup import commands
 from target.management.setup.default_store import parse_default_store
 from target.management.setup.witness_access import check_built_in_witness, check_etcd, find_token, resolve_token
-from target.volumes.block_device import find_stable_path
+from target.volumes.linux.block_device import find_stable_path
 
 
 def _site_options(args: argparse.Namespace) -> commands.SiteOptions:

@@ -31,7 +31,7 @@ from target.network.dialer import WrongServer, describe_network_error, dial
 from target.network.key_pair import KeyPair
 from target.network.listener import Client, Listener
 from target.network.tls import create_context
-from target.volumes.block_device import is_block_device
+from target.volumes.linux.block_device import is_block_device
 
 log = logging.getLogger("pairvol.join")
 

@@ -17,7 +17,7 @@ from storage_model.options.token import certificate_fingerprint
 from storage_model.volume import VolumeError
 from target.api.site_facts import GreetingFacts
 from target.array.array import Array
-from target.array.peer import Peer
+from target.array.peering.peer import Peer
 from target.management.setup.exchange import call_join_listener
 from target.network.certificates import is_self_signed
 

@@ -21,7 +21,7 @@ from pathlib import Path
 from storage_model.errors import UserError
 from target.migrations.witness import WITNESS_KEYS
 from target.replication.witness.transactions import Code, RequestError
-from target.volumes.two_pass_copy import leave_empty_log
+from target.volumes.copies.two_pass_copy import leave_empty_log
 
 log = logging.getLogger("pairvol.witness")
 

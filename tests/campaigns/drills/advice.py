@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from target.cli.table import load_commands
-from target.command_line.syntax import Syntax
+from target.command_framework.syntax import Syntax
 from target.testing.harness.processes import ProcessResult
 from tests.campaigns.drills.installation import Installation, Property, Violation
 from tests.support.managed_sites import ManagedSite

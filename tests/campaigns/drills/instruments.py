@@ -17,7 +17,7 @@ from typing import Any
 from unittest.mock import patch
 
 from target.__main__ import main
-from target.volumes import file_system
+from target.volumes.linux import file_system
 
 BAD_BLOCK_BYTES = 4096
 _SECONDS = struct.Struct("d")

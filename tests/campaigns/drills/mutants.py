@@ -5,7 +5,7 @@ from tests.campaigns.drills.mutation import Mutant
 MUTANTS = [
     Mutant(
         "store-is-trusted-for-its-name",
-        "target/array/store_identity.py",
+        "target/store_identity/examination.py",
         "if comparison.differing:",
         "if False:",
         "disk-is-wiped/one-site/file/at-once",
@@ -93,7 +93,7 @@ MUTANTS = [
     ),
     Mutant(
         "host-write-keeps-its-sample",
-        "target/volumes/content_samples.py",
+        "target/store_identity/content_samples.py",
         "self._candidates -= hit",
         "self._candidates -= hit; self._stored -= hit",
         "harmless-discard-before-power-failure/one-site/file/at-once",
@@ -117,7 +117,7 @@ MUTANTS = [
     ),
     Mutant(
         "samples-do-not-identify-a-device",
-        "target/state/store_verdict.py",
+        "target/store_identity/verdict.py",
         "if samples is SampleMatch.EQUAL or",
         "if False or",
         "harmless-new-host-name/one-site/block-device/at-once",

@@ -14,7 +14,7 @@ from storage_model.pair.record import PairRecord
 from storage_model.pair.states import PairState
 from storage_model.protocol.link_frames import WriteFlag
 from storage_model.volume import VolumeError
-from target.array.served_volume import ServedVolume
+from target.array.serving.served_volume import ServedVolume
 from target.iscsi.transport import PortalConnection
 from target.replication.data_path.forwarded_writes import ForwardedWrites
 from target.replication.data_path.in_doubt_writes import AwaitedWrites

@@ -13,7 +13,7 @@ from storage_model.errors import PairvolError
 from target.api.commands.pair import PAIR_RESYNC, PAIR_SPLIT
 from target.cli.arguments import parse_arguments
 from target.cli.table import load_commands
-from target.command_line.portal_command import run_with_cdbs
+from target.command_framework.portal_command import run_with_cdbs
 from target.management.pair_control.commands import resync, split
 from target.runtime.output import streams
 from target.runtime.output.streams import LiveOutput
@@ -30,8 +30,8 @@ DELETE = "cci pairsplit -S"
 load_commands("cci", "pair", "status")  # an import within a run would escape the patches of ``print``
 _PRINTING_PREFIXES = (
     "target.cli.commands",
-    "target.command_line.command",
-    "target.command_line.client",
+    "target.command_framework.command",
+    "target.command_framework.client",
     "target.health.cli",
 )
 _PRINTING_MODULES = [each for name, each in sys.modules.items() if name.startswith(_PRINTING_PREFIXES)]

@@ -10,7 +10,7 @@ from initiator_shim.pair_client import PairCommandFailed, report_pair_status, se
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
-from target.command_line.scsi_pairs import ScsiPairs
+from target.command_framework.scsi_pairs import ScsiPairs
 from target.management.pair_control.access import Reporter
 from target.management.pair_control.operations import take_over
 from target.management.pair_control.takeover import TakeoverResult

@@ -235,7 +235,7 @@ class _MetadataThread:
 
 
 class SimulatedBitmapFile:
-    """A simulated ``target.volumes.bitmap_file.BitmapFile``."""
+    """A simulated ``target.volumes.bitmaps.bitmap_file.BitmapFile``."""
 
     def __init__(self, directory: SimulatedStateDirectory, name: str, watchdog: StateWatchdog) -> None:
         self._directory = directory

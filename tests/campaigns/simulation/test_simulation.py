@@ -13,7 +13,7 @@ from random import Random
 
 import pytest
 
-import target.array.peer
+import target.array.peering.peer
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import PairState, Side
@@ -428,7 +428,7 @@ def test_seed_gives_same_digest_regardless_of_earlier_runs() -> None:
 
 def surroundings() -> tuple[object, ...]:
     descriptors = len(os.listdir("/proc/self/fd"))
-    return time.time, time.monotonic, vars(target.array.peer)["read_boot_id"], descriptors
+    return time.time, time.monotonic, vars(target.array.peering.peer)["read_boot_id"], descriptors
 
 
 def test_run_restores_patched_globals_and_leaks_no_descriptors() -> None:

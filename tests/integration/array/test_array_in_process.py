@@ -18,8 +18,9 @@ from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
-from target.array import served_volume, store_stamps
 from target.array.array import Array
+from target.array.serving import served_volume
+from target.array.upkeep import store_stamps
 from target.configuration.config import ArrayConfig
 from target.health.monitor import HealthMonitor
 from target.replication.replica.replica import is_busy
@@ -27,8 +28,8 @@ from target.scsi.unit.task import ScsiTask
 from target.state.metadata_store import MetadataStore
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
-from target.volumes.file_system import PageCache
 from target.volumes.file_volume import FileVolume
+from target.volumes.linux.file_system import PageCache
 from tests.support.array_reload import reload_array, started_array
 from tests.support.cdbs import pr_out_cdb
 from tests.support.configuration import parse_config
@@ -260,7 +261,7 @@ async def test_aptpl_registrations_follow_the_backing_store(tmp_path: Path) -> N
 
 @pytest.mark.parametrize(
     "failing_step",
-    ["target.array.volumes.ServedVolumes.record_files", "target.array.peer.fence_after_restart"],
+    ["target.array.volumes.ServedVolumes.record_files", "target.array.peering.peer.fence_after_restart"],
 )
 async def test_power_loss_is_remembered_after_a_failed_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing_step: str
@@ -273,7 +274,7 @@ async def test_power_loss_is_remembered_after_a_failed_start(
         patch.setattr(failing_step, Mock(side_effect=UserError("a failed start")))
         with pytest.raises(UserError, match="a failed start"):
             await Array.open(active_active, HealthMonitor).start()
-    monkeypatch.setattr("target.array.peer.fence_after_restart", fence := AsyncMock())
+    monkeypatch.setattr("target.array.peering.peer.fence_after_restart", fence := AsyncMock())
     for _ in range(2):
         async with started_array(active_active):
             pass

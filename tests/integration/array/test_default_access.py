@@ -10,7 +10,7 @@ from initiator_shim.initiator.session_errors import LoginRefused
 from pairvol.testing import start_array
 from storage_model.errors import UserError
 from target.assembly.config_source import ConfigSource
-from target.command_line.array_options import parse_array_arguments
+from target.command_framework.array_options import parse_array_arguments
 from tests.support.array_command import ANY, assert_refusal, run
 from tests.support.array_process import HOST, reload_by_signal, running_array
 from tests.support.cdbs import TEST_UNIT_READY, read_cdb

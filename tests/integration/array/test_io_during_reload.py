@@ -15,14 +15,14 @@ from storage_model.options.address import ISCSI_PORT, split_address
 from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
-from target.array import served_volume
 from target.array.array import Array
+from target.array.serving import served_volume
 from target.configuration.config import ArrayConfig
 from target.health.monitor import HealthMonitor
 from target.scsi.unit.task import ScsiTask, TaskOutcome, TaskResult
 from target.testing.harness.waiting import wait_until
+from target.volumes.file_io.inline_io import InlineIo
 from target.volumes.file_volume import FileVolume
-from target.volumes.inline_io import InlineIo
 from tests.support.array_reload import reload_array, started_array
 from tests.support.broker import start_broker
 from tests.support.cdbs import pr_out_cdb, write_cdb

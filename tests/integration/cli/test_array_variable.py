@@ -7,7 +7,7 @@ import pytest
 
 from target.cli.main import main
 from target.cli.table import load_commands
-from target.command_line.client import ConnectedCommand
+from target.command_framework.client import ConnectedCommand
 from tests.support.array_command import assert_refusal, run
 
 STATE_DIR_COMMANDS = ("site token", "config check")

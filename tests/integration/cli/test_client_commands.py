@@ -18,7 +18,7 @@ from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PairOption, Pa
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.standards.scsi_pages import VpdPage
 from target.cli.main import main
-from target.command_line import connection
+from target.command_framework import connection
 from target.testing.harness.processes import ROOT, free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array

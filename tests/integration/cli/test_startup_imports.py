@@ -12,13 +12,13 @@ from target.testing.harness.processes import ROOT
 NOT_FOR_SCRATCH_ARRAYS = """
     aiomqtt cryptography crc32c importlib.metadata target.ceph target.cli.check target.replication.failover
     target.replication.link.transport target.assembly.command_table target.replication.control.control
-    target.array.peer target.replication.replica.replica target.management.setup rich
+    target.array.peering.peer target.replication.replica.replica target.management.setup rich
 """.split()
 LOADED_BY_CONFIGURATION = {
     f"target.{name}"
     for name in """
-        emulator.control.http_control cli.check cli.command_advice command_line.spelling events.mqtt iscsi.tracing
-        cli.paths.commands emulator.checks.observer management.services.web.server
+        emulator.control.http_control cli.check cli.command_advice events.mqtt iscsi.tracing
+        cli.paths.commands emulator.checks.observer management.services.web.server command_framework.spelling
         replication.witness.etcd replication.witness.member emulator.crash_states.recorder
     """.split()
 }

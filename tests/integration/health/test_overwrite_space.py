@@ -12,7 +12,7 @@ from target.api.health_report import Kind
 from target.api.site_facts import SiteFacts
 from target.health.findings.sites import check_site
 from target.health.monitor import measure_file_systems
-from target.volumes import overwrite_space
+from target.volumes.linux import overwrite_space
 
 MIB = 1 << 20
 

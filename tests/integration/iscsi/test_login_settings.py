@@ -11,7 +11,7 @@ from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.named_commands import build_command
 from pairvol.testing import IscsiArray
 from target.assembly.config_source import ConfigSource
-from target.command_line.array_options import parse_array_arguments
+from target.command_framework.array_options import parse_array_arguments
 from tests.support import fast_path_session
 from tests.support.client_tools import run_tool
 from tests.support.iscsi_driver import TARGET

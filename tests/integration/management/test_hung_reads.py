@@ -35,7 +35,7 @@ async def test_search_for_data_fails_if_its_read_hangs(
     async with running(tmp_path) as array:
         await array.units[0].volume.write(0, OLD * (SIZE_BYTES // len(OLD)))
         with monkeypatch.context() as patch:
-            patch.setattr("target.array.stall_check.SLOW_WRITE_SECONDS", 0.01)
+            patch.setattr("target.array.serving.stall_check.SLOW_WRITE_SECONDS", 0.01)
             patch.setattr("target.volumes.file_volume._HUNG_READ_SECONDS", 0.05)
             patch.setattr(os, "pread", hang)
             try:

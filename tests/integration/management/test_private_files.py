@@ -6,8 +6,8 @@ import stat
 import pytest
 
 from storage_model.errors import UserError
-from target.volumes.acl import ACL_XATTR, READ, get_user_permissions, set_user_permissions
-from target.volumes.private_files import check_can_be_private, make_private, read_acl, read_shared_bits
+from target.volumes.linux.acl import ACL_XATTR, READ, get_user_permissions, set_user_permissions
+from target.volumes.opening.private_files import check_can_be_private, make_private, read_acl, read_shared_bits
 from tests.support.array_command import ANY
 from tests.support.array_process import running_array
 from tests.support.management import local_cli

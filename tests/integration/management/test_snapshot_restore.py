@@ -25,8 +25,8 @@ from target.api.commands.volumes import VOLUME_ADD, VolumeAddRequest
 from target.api.health_report import Level
 from target.api.plan import LossKind
 from target.array.array import Array
-from target.array.restore import Restore
-from target.array.restore_pairs import RestoredPairs
+from target.array.restores.restore import Restore
+from target.array.restores.restore_pairs import RestoredPairs
 from target.array.snapshot_operations import create_snapshot, delete_snapshot, find_snapshot
 from target.catalog.settings import Mode
 from target.management.commands.restore import _find_peer_effects

@@ -227,7 +227,7 @@ async def test_export_ends_although_the_disk_of_its_overlay_hangs(
         await array.snapshots.export(await snapshot_and_overwrite(array), {"v": SnapshotExport(BACKUP, 1, "0" * 32)})
         responds = asyncio.Event()
         monkeypatch.setattr(array.snapshots.get_snapshots("v").overlays, "delete", lambda number: responds.wait())
-        monkeypatch.setattr("target.array.snapshot_services.UNEXPORT_WAIT_SECONDS", 0.1)
+        monkeypatch.setattr("target.array.snapshots.snapshot_services.UNEXPORT_WAIT_SECONDS", 0.1)
         monkeypatch.setattr(array.metadata, "save_snapshots", AsyncMock())  # a slow save would exceed that time
         await asyncio.wait_for(array.volumes.snapshot_services.unexport(array.snapshots.table.list_records()[0]), 60)
         assert 1 not in array.server.logical_units

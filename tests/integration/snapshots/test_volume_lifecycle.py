@@ -28,8 +28,8 @@ from target.scsi.unit.task import ScsiTask
 from target.snapshots.file_store import SideFileDirectory
 from target.snapshots.rollback import SnapshotRollback
 from target.testing.harness.waiting import wait_until
-from target.volumes.blocking_io import BlockingIo
-from target.volumes.volume_identity import advance_stamp, read_stamp
+from target.volumes.companions.volume_identity import advance_stamp, read_stamp
+from target.volumes.file_io.blocking_io import BlockingIo
 from tests.support.array_reload import reload_array
 from tests.support.configuration import check_configuration
 from tests.support.loop_device import AttachLoop
@@ -168,7 +168,7 @@ async def test_copy_that_replaces_the_open_file_is_not_stamped(tmp_path: Path) -
 
 
 async def test_written_file_is_stamped_periodically(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("target.array.store_stamps.STAMP_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr("target.array.upkeep.store_stamps.STAMP_INTERVAL_SECONDS", 0.01)
     async with running(tmp_path) as array:
         stamp = read_stamp(tmp_path / "v.img")
         await array.units[0].volume.write(0, NEW)
@@ -425,7 +425,7 @@ async def test_removal_waits_for_the_deletion_of_side_files_unless_their_disk_ha
     delete_now = SideFileDirectory.delete_now
     async with running(tmp_path) as array:
         await snapshot_and_overwrite(array)
-        monkeypatch.setattr("target.array.stall_check.SLOW_WRITE_SECONDS", 0.01)
+        monkeypatch.setattr("target.array.serving.stall_check.SLOW_WRITE_SECONDS", 0.01)
         monkeypatch.setattr("target.snapshots.file_store.CHANGE_TIMEOUT_SECONDS", 0.05 if is_hung else 10.0)
         monkeypatch.setattr(SideFileDirectory, "delete_now", delete_late)
         try:

@@ -13,7 +13,7 @@ from storage_model.volume import MediumFailure
 from target.array.array import Array
 from target.snapshots.rollback import SnapshotRollback
 from target.state.stored_format import METADATA_FILE
-from target.volumes import volume_identity
+from target.volumes.companions import volume_identity
 from tests.support.snapshot_array import FILE, OTHER, running, snapshot_and_overwrite
 
 HOST = "iqn.2026-11.org.example:host"

@@ -11,9 +11,9 @@ import pytest
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from target.api.health_report import Level
-from target.array import store_stamps
+from target.array.upkeep import store_stamps
 from target.replication.witness.key_file import KeyDatabase
-from target.state import closed_volumes
+from target.store_identity import closed_volumes
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import write_cdb
 from tests.support.hand_written_sites import BLOCK

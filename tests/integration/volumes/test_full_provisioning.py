@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from storage_model.errors import UserError
-from target.volumes.file_system import punch_hole
 from target.volumes.file_volume import FileVolume
+from target.volumes.linux.file_system import punch_hole
 
 MIB = 1 << 20
 SIZE = 64 * MIB

@@ -48,7 +48,7 @@ async def test_volume_is_offline_until_its_mount_responds(
 ) -> None:
     async with running(tmp_path, MOUNTED + OTHER):
         pass
-    monkeypatch.setattr("target.array.store_opening.OPEN_TIMEOUT_SECONDS", 0.5)
+    monkeypatch.setattr("target.array.stores.store_opening.OPEN_TIMEOUT_SECONDS", 0.5)
     config = make_config(tmp_path, MOUNTED + OTHER)
     async with AsyncExitStack() as stack:
         with hung(mount):
@@ -111,7 +111,9 @@ async def test_command_waits_for_a_slow_write_but_not_for_a_hung_one(
     polls = itertools.count()
     async with running(tmp_path) as array:
         with monkeypatch.context() as patch:
-            patch.setattr("target.array.stall_check.SLOW_WRITE_SECONDS", 0.1 if math.isinf(stalled_polls) else 60.0)
+            patch.setattr(
+                "target.array.serving.stall_check.SLOW_WRITE_SECONDS", 0.1 if math.isinf(stalled_polls) else 60.0
+            )
             patch.setattr(FileVolume, "is_stalled", property(lambda store: next(polls) < stalled_polls))
             with pytest.raises(StoreUnresponsive) if math.isinf(stalled_polls) else nullcontext():
                 await array.volumes["v"].stalls.check_responds()

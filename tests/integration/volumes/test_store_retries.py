@@ -11,7 +11,7 @@ import pytest
 from target.array.reload import Reloader
 from target.testing.harness.waiting import wait_until
 from target.volumes import store_access
-from target.volumes.dead_handles import FileHandle
+from target.volumes.file_io.dead_handles import FileHandle
 from target.volumes.file_volume import FileVolume
 from target.volumes.store_access import access_store
 from tests.support.snapshot_array import FILE, OTHER, running
@@ -68,7 +68,7 @@ async def test_acceptance_after_a_reopening_opens_no_file_on_the_event_loop(tmp_
 async def test_stores_of_a_disk_are_polled_in_turn_until_one_is_dead(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("target.array.dead_stores.MAX_POLLED_FILES", 1)
+    monkeypatch.setattr("target.array.upkeep.dead_stores.MAX_POLLED_FILES", 1)
     async with running(tmp_path, FILE + OTHER) as array:
         with patch.object(FileHandle, "find_death", autospec=True, return_value="") as finding:
             for _ in range(2):

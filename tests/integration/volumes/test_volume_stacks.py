@@ -5,8 +5,10 @@ import os
 import pytest
 
 from target.volume import Volume
-from target.volumes import file_system, file_volume, inline_io
+from target.volumes import file_volume
+from target.volumes.file_io import inline_io
 from target.volumes.file_volume import FileVolume
+from target.volumes.linux import file_system
 from target.volumes.memory_volume import MemoryVolume
 from tests.support import handoff_loop
 from tests.support.volume_stacks import (

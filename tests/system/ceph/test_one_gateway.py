@@ -25,7 +25,7 @@ from target.ceph.rbd_volume import RbdVolume
 from target.ceph.record import GatewayMember
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
-from target.volumes.network_volume import DoneCallback
+from target.volumes.network.network_volume import DoneCallback
 from tests.campaigns.libiscsi.kinds import Kind
 from tests.campaigns.libiscsi.suite_run import Tool, list_tests, run_kind
 from tests.support.cdbs import TEST_UNIT_READY

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from pairvol.testing import ClusterFailed
-from target.volumes.file_system import PageCache
+from target.volumes.linux.file_system import PageCache
 from tests.support.pages import page
 from tests.system.clusters.records import measure, missing, parse, parse_starts, twice
 

@@ -225,7 +225,8 @@ COMPARISONS = {
         reads=10,
         timeout_seconds=SHORT_TIMEOUT_SECONDS,
     ),
-    "TASK SET FULL, which Linux retries only for pairvol": Comparison(  # findings/scsi-debug-task-set-full.sh
+    # tests/upstream_bugs/scsi-debug-task-set-full.sh
+    "TASK SET FULL, which Linux retries only for pairvol": Comparison(
         "opts=0x800 every_nth=3",
         "fail,on=read,status=TASK SET FULL,every=3",
         sg_io(commands=2),

@@ -6,7 +6,7 @@ from storage_model.errors import NotConfirmed, UserError
 from target.api.plan import Consent, Loss, LossKind, Plan
 from tests.support.pages import ROOT, pages
 
-DEFINITIONS = ("target/cli/arguments.py", "target/command_line/confirmation.py", "target/cli/commands/path.py")
+DEFINITIONS = ("target/cli/arguments.py", "target/command_framework/confirmation.py", "target/cli/commands/path.py")
 CCI_FILES = ("target/cli/commands/cci/", "target/docs/patent.md")
 """The CCI commands have an option of that name with meanings of its own."""
 CCI_HINT_COUNTS = {"target/management/pair_control/hints.py": 5, "target/management/pair_control/takeover.py": 1}

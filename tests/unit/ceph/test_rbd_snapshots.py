@@ -22,7 +22,7 @@ from target.snapshots.interfaces import SnapshotLost
 from target.snapshots.rollback import SnapshotRollback
 from target.testing.harness.waiting import wait_until
 from target.volumes.memory_volume import MemoryVolume
-from target.volumes.network_volume import DoneCallback
+from target.volumes.network.network_volume import DoneCallback
 from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
 
 SIZE_BYTES = 4096

@@ -9,7 +9,7 @@ from storage_model.errors import UserError
 from target.ceph import connection
 from target.ceph.rbd_pool import RbdPool
 from target.cli import check
-from target.volumes.path_errors import CephUnreachable
+from target.volumes.opening.path_errors import CephUnreachable
 from tests.support.configuration import check_configuration, load_configuration
 
 

@@ -7,7 +7,7 @@ import pytest
 from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.cli.arguments import parse_arguments
-from target.command_line.connection import select_array
+from target.command_framework.connection import select_array
 from target.management.pair_control.cci import check_currency, format_cli_table
 from target.management.pair_control.display import PairUnit
 

@@ -21,9 +21,9 @@ from target.cli.commands.cci.pairs import build_pair_command
 from target.cli.commands.pair import format_verify
 from target.cli.main import main
 from target.cli.table import load_commands
-from target.command_line.client import ConnectedCommand
-from target.command_line.connection import select_array
-from target.command_line.progress_view import format_progress
+from target.command_framework.client import ConnectedCommand
+from target.command_framework.connection import select_array
+from target.command_framework.progress_view import format_progress
 from target.management.pair_control.display import (
     PairUnit,
     as_json,

@@ -25,9 +25,9 @@ from target.cli.paths.grants import (
 from target.cli.paths.needs import Need, list_ceph_needs
 from target.cli.paths.permissions import PathUse, ServiceAccount
 from target.configuration.site_record import SiteRecord, Store, VolumeRecord
-from target.volumes.acl import ACL_XATTR, READ, SEARCH, WRITE, get_user_permissions, set_user_permissions
-from target.volumes.companion_files import is_placeholder
-from target.volumes.private_files import read_shared_bits
+from target.volumes.companions.companion_files import is_placeholder
+from target.volumes.linux.acl import ACL_XATTR, READ, SEARCH, WRITE, get_user_permissions, set_user_permissions
+from target.volumes.opening.private_files import read_shared_bits
 
 ACCOUNT = ServiceAccount("array", 54321, 54321)
 

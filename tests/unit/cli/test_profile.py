@@ -8,7 +8,7 @@ import pytest
 from storage_model.errors import UserError
 from target.cli.arguments import parse_arguments
 from target.cli.main import main
-from target.command_line.connection import select_array, select_endpoints
+from target.command_framework.connection import select_array, select_endpoints
 
 PROFILE = """
 token = "pa1secret"

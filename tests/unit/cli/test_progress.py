@@ -7,7 +7,7 @@ import pytest
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairState
 from target.api.progress import Progress
-from target.command_line.progress_view import RateEstimator, format_progress
+from target.command_framework.progress_view import RateEstimator, format_progress
 from target.management.pair_control.progress import GroupProgress, measure_progress
 from tests.support.health import P_VOL
 

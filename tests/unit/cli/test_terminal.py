@@ -8,7 +8,7 @@ import pytest
 
 from storage_model.pair.states import PairState
 from target.api.progress import Progress
-from target.command_line.progress_view import ProgressView, present_progress
+from target.command_framework.progress_view import ProgressView, present_progress
 from target.health.cli.view import present_status
 from target.runtime.output.blocks import GOOD, Advice, Bar, Block, Paragraph, Styled, Table, format_plain
 from target.runtime.output.streams import LiveOutput, render

@@ -7,7 +7,7 @@ import pytest
 from storage_model.errors import UserError, suggest_name
 from target.cli.arguments import parse_arguments
 from target.cli.table import load_commands
-from target.command_line.command import Command
+from target.command_framework.command import Command
 
 
 def explain(*words: str) -> str:

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from storage_model.errors import UserError
-from target.array.unit_description import make_identity
+from target.array.serving.unit_description import make_identity
 from target.configuration.config import config_document, read_document
 from target.configuration.options import parse_volume_option
 from target.configuration.reload import volume_changes

@@ -30,8 +30,8 @@ from target.iscsi.transport import PortalConnection
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.testing.harness.waiting import wait_until
-from target.volumes import file_system
 from target.volumes.file_volume import FileVolume
+from target.volumes.linux import file_system
 from tests.support.cdbs import TEST_UNIT_READY
 from tests.support.fast_path_session import (
     BLOCK,

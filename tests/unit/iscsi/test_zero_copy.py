@@ -23,8 +23,8 @@ from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from target.testing.harness.waiting import wait_until
-from target.volumes.file_system import PAGE_BYTES, PageCache
 from target.volumes.file_volume import FileVolume
+from target.volumes.linux.file_system import PAGE_BYTES, PageCache
 from tests.support.cdbs import read_cdb
 from tests.support.iscsi_driver import NAMES, TARGET, Driver
 from tests.support.portal_client import PortalClient
@@ -167,7 +167,7 @@ def test_written_pages_are_cached_and_a_hole_is_not(file: int) -> None:
 
 
 def test_unsupported_cachestat_disables_the_cache_check(file: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("target.volumes.file_system._CACHESTAT", 0xFFFF)
+    monkeypatch.setattr("target.volumes.linux.file_system._CACHESTAT", 0xFFFF)
     cache = PageCache(file)
     assert not cache.is_cached(0, 512) and not cache.is_supported and not cache.is_cached(0, 512)
 

@@ -10,7 +10,7 @@ from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import SnapshotExport
 from storage_model.volume import SpaceExhausted
-from target.array.snapshot_exports import ExportedVolume
+from target.array.snapshots.snapshot_exports import ExportedVolume
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.interfaces import SnapshotLost
 from tests.support.fake_disk import FakeDisk

@@ -20,6 +20,7 @@ PACKAGES_WITH_NAMES = (
     "target/events",
     "target/management",
     "target/replication",
+    "target/store_identity",
 )
 EXEMPT_FILES = {
     "target/management/pair_control/hints.py": "the hint for a command that concerns no pair",

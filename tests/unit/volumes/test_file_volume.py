@@ -10,8 +10,8 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.volume import MediumFailure, SpaceExhausted
-from target.volumes import file_system
 from target.volumes.file_volume import FileVolume
+from target.volumes.linux import file_system
 
 SIZE = 1 << 20
 
@@ -220,7 +220,7 @@ async def test_written_zeros_replace_data_and_take_space(tmp_path, monkeypatch, 
     volume = FileVolume.open(tmp_path / "v.img", 4 * SIZE, create=True, is_thin=is_thin)
     await volume.write(0, b"x" * SIZE)
     if not has_fallocate:
-        monkeypatch.setattr("target.volumes.file_zeroing._LIBC", SimpleNamespace(fallocate=lambda *_: -1))
+        monkeypatch.setattr("target.volumes.file_io.file_zeroing._LIBC", SimpleNamespace(fallocate=lambda *_: -1))
     await volume.write_zeros(512, 4 * SIZE - 512)
     await volume.flush()
     assert await volume.read(0, 4 * SIZE) == b"x" * 512 + bytes(4 * SIZE - 512)
@@ -234,7 +234,7 @@ async def test_written_zeros_replace_data_and_take_space(tmp_path, monkeypatch, 
 async def test_punch_that_fails_with_an_io_error_is_replaced_by_zeros(volume, monkeypatch):
     """The file system may already have dropped the unflushed writes of the range."""
     await volume.write(0, b"x" * 8192)
-    monkeypatch.setattr("target.volumes.file_zeroing._LIBC", SimpleNamespace(fallocate=lambda *_: -1))
+    monkeypatch.setattr("target.volumes.file_io.file_zeroing._LIBC", SimpleNamespace(fallocate=lambda *_: -1))
     monkeypatch.setattr(ctypes, "get_errno", lambda: errno.EIO)
     await volume.unmap(0, 4096)
     monkeypatch.undo()
@@ -244,7 +244,7 @@ async def test_punch_that_fails_with_an_io_error_is_replaced_by_zeros(volume, mo
 
 async def test_long_run_of_zeros_is_not_written_as_data(tmp_path, monkeypatch):
     volume = FileVolume.open(tmp_path / "v.img", 4 * SIZE, create=True)
-    monkeypatch.setattr("target.volumes.file_zeroing._LIBC", SimpleNamespace(fallocate=lambda *_: 0))
+    monkeypatch.setattr("target.volumes.file_io.file_zeroing._LIBC", SimpleNamespace(fallocate=lambda *_: 0))
     await volume.write_zeros(0, 4 * SIZE)
     assert os.stat(volume.path).st_blocks == 0
     await volume.close()

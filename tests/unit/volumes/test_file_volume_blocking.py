@@ -12,9 +12,11 @@ import pytest
 
 from storage_model.volume import MediumFailure
 from target.runtime import eager
-from target.volumes import file_system, file_volume, inline_io
-from target.volumes.file_system import RWF_NOWAIT, PageCache, is_on_memory_fs
+from target.volumes import file_volume
+from target.volumes.file_io import inline_io
 from target.volumes.file_volume import FileVolume
+from target.volumes.linux import file_system
+from target.volumes.linux.file_system import RWF_NOWAIT, PageCache, is_on_memory_fs
 from tests.support import handoff_loop
 
 SIZE = 1 << 20

@@ -10,14 +10,14 @@ from storage_model.pair.states import FenceLevel
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from target.api.advice_binding import check_advice
 from target.api.plan import Consent, Loss, LossKind, Plan
-from target.command_line.client import ScsiCommand, add_json, print_plan
-from target.command_line.command import print_error
-from target.command_line.confirmation import add_advice
-from target.command_line.connection import SiteRule
-from target.command_line.progress_view import ProgressView, format_progress
-from target.command_line.scsi_pairs import ScsiPairs
-from target.command_line.scsi_session import open_session
-from target.command_line.selection import (
+from target.command_framework.client import ScsiCommand, add_json, print_plan
+from target.command_framework.command import print_error
+from target.command_framework.confirmation import add_advice
+from target.command_framework.connection import SiteRule
+from target.command_framework.progress_view import ProgressView, format_progress
+from target.command_framework.scsi_pairs import ScsiPairs
+from target.command_framework.scsi_session import open_session
+from target.command_framework.selection import (
     SessionPairs,
     add_cci_selection,
     add_peer,

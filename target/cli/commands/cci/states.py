@@ -6,10 +6,10 @@ import json
 
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.pair.states import PairState
-from target.command_line.client import ScsiCommand, add_json
-from target.command_line.command import print_error
-from target.command_line.connection import SiteRule, parse_seconds
-from target.command_line.selection import SessionPairs, add_cci_selection, listing_pairs, selected_name
+from target.command_framework.client import ScsiCommand, add_json
+from target.command_framework.command import print_error
+from target.command_framework.connection import SiteRule, parse_seconds
+from target.command_framework.selection import SessionPairs, add_cci_selection, listing_pairs, selected_name
 from target.management.pair_control.access import refresh_status
 from target.management.pair_control.cci import check_currency
 from target.management.pair_control.display import STATES, as_json, parse_state, state_label

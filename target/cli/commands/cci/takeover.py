@@ -7,10 +7,10 @@ import sys
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.errors import UserError
 from storage_model.shell import format_command
-from target.command_line.client import ScsiCommand, print_plan
-from target.command_line.connection import SiteRule
-from target.command_line.progress_view import ProgressView
-from target.command_line.selection import (
+from target.command_framework.client import ScsiCommand, print_plan
+from target.command_framework.connection import SiteRule
+from target.command_framework.progress_view import ProgressView
+from target.command_framework.selection import (
     SessionPairs,
     add_cci_selection,
     add_owner,

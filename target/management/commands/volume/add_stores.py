@@ -12,7 +12,7 @@ from storage_model.options.sizes import format_bytes, format_exact_size
 from storage_model.shell import format_command
 from target.api.commands.volumes import VolumeAddRequest, VolumeResult
 from target.api.plan import Loss, LossKind, Plan
-from target.array.backends import measure_backend
+from target.array.stores.backends import measure_backend
 from target.catalog.settings import Mode, VolumeSettings
 from target.configuration.site_record import Store
 from target.configuration.volumes import VolumeConfig
@@ -24,7 +24,7 @@ from target.management.execution.context import Context, require_trusted_link, s
 from target.management.execution.space import list_store_needs, measure_allocation
 from target.management.reconcile.stores import probe_file_data
 from target.replication.resync.data_scan import Content
-from target.volumes.block_device import can_punch_holes, is_block_device, measure_device
+from target.volumes.linux.block_device import can_punch_holes, is_block_device, measure_device
 from target.volumes.store_access import access_store
 
 _EXAMPLE_SIZE = "100G"

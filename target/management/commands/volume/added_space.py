@@ -19,11 +19,11 @@ from storage_model.errors import UserError
 from storage_model.formats import Message, Request
 from storage_model.volume import VolumeError
 from target.api.progress import Progress
-from target.array.served_volume import ServedVolume
+from target.array.serving.served_volume import ServedVolume
 from target.management.execution.context import PROGRESS_SECONDS, Context, Site, step
 from target.volume import Volume
 from target.volumes.file_volume import FileVolume
-from target.volumes.nbd_volume import NbdVolume
+from target.volumes.network.nbd_volume import NbdVolume
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
 
 _STEP_BYTES = 64 << 20

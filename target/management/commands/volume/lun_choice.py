@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from storage_model.errors import UserError
-from target.array.snapshot_exports import HIGHEST_EXPORT_LUN
+from target.array.snapshots.snapshot_exports import HIGHEST_EXPORT_LUN
 from target.configuration.lun_history import first_free
 from target.management.commands.catalog_change import CatalogChange
 from target.management.commands.lun_space import inspect_peer, is_target_shared, list_private_luns

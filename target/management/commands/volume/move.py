@@ -26,7 +26,7 @@ from target.api.commands.pair import UsageRequest
 from target.api.commands.stores import VOLUME_MOVE, VolumeMoveRequest, VolumeMoveResult
 from target.api.local_fields import LocalOnly
 from target.api.plan import Loss, LossKind, Plan, SpaceNeed
-from target.array.restore_sources import find_unfinished
+from target.array.restores.restore_sources import find_unfinished
 from target.configuration.config import ArrayConfig
 from target.configuration.pairs import PairConfig
 from target.configuration.site_record import DefaultStore, Store

@@ -12,7 +12,7 @@ from storage_model.errors import UserError
 from storage_model.process.atomic_files import sync_parent_directory
 from storage_model.volume import VolumeError
 from target.array.array import Array
-from target.array.backends import BackingStore
+from target.array.stores.backends import BackingStore
 from target.configuration.config import ArrayConfig
 from target.configuration.site_record import DefaultStore, Store
 from target.configuration.volume_files import check_not_reserved
@@ -33,12 +33,12 @@ from target.management.reconcile.stores import (
 )
 from target.replication.control.control import PairControl
 from target.replication.resync.data_scan import Content
-from target.volumes.block_device import is_block_device, is_missing_device
-from target.volumes.file_opening import probe_file
+from target.volumes.companions.volume_identity import read_volume_id
 from target.volumes.file_volume import FileVolume
-from target.volumes.private_files import adopt_file, check_can_be_private
+from target.volumes.linux.block_device import is_block_device, is_missing_device
+from target.volumes.opening.file_opening import probe_file
+from target.volumes.opening.private_files import adopt_file, check_can_be_private
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
-from target.volumes.volume_identity import read_volume_id
 
 log = logging.getLogger("pairvol.management")
 

@@ -13,8 +13,7 @@ from target.api.commands.configuration import POOL_PREFIX
 from target.api.commands.stores import VolumeMoveResult, is_url
 from target.api.health_report import DELETED_FILE_FIX
 from target.api.plan import Plan
-from target.array.served_volume import ServedVolume
-from target.array.store_identity import Examination
+from target.array.serving.served_volume import ServedVolume
 from target.configuration.site_record import Store
 from target.configuration.volume_files import check_not_reserved
 from target.configuration.volumes import VolumeConfig
@@ -22,9 +21,10 @@ from target.management.commands.volume.accept import find_cause
 from target.management.commands.volume_facts import open_volume
 from target.management.execution.context import Context
 from target.management.reconcile.site_volume import find_store
-from target.volumes.companion_files import KEY_SUFFIX, REGION_MAP_SUFFIX, SIDE_DIRECTORY_SUFFIX
+from target.store_identity.examination import Examination
+from target.volumes.companions.companion_files import KEY_SUFFIX, REGION_MAP_SUFFIX, SIDE_DIRECTORY_SUFFIX
 from target.volumes.file_volume import FileVolume
-from target.volumes.path_errors import FileMissing
+from target.volumes.opening.path_errors import FileMissing
 from target.volumes.store_access import StoreUnresponsive, access_store
 
 log = logging.getLogger("pairvol.management")

@@ -43,7 +43,7 @@ from target.management.reconcile.shared_catalog import HOSTS
 from target.management.reconcile.site_volume import SiteVolume
 from target.replication.resync.data_scan import Content, scan_content
 from target.volumes.file_volume import FileVolume
-from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS
+from target.volumes.network.network_volume import REQUEST_TIMEOUT_SECONDS
 from target.volumes.store_access import StoreUnresponsive, access_store
 
 

@@ -56,7 +56,7 @@ from target.management.commands.volume_facts import (
 from target.management.execution.context import Context, handles, step
 from target.management.execution.space import measure_allocation
 from target.replication.control.control import PairControl
-from target.volumes.volume_identity import generate_volume_id
+from target.volumes.companions.volume_identity import generate_volume_id
 
 
 @handles(VOLUME_SET)

@@ -13,7 +13,7 @@ from initiator_shim.initiator.chap import ChapCredentials
 from storage_model.errors import UserError
 from storage_model.options.address import format_address
 from target.assembly.config_source import ConfigSource
-from target.command_line.array_options import parse_array_arguments
+from target.command_framework.array_options import parse_array_arguments
 from target.configuration.options import describe_setting, list_volume_settings
 from target.configuration.portals import MAX_PORTAL_GROUPS
 from target.testing.array import IscsiArray, explain_unknown_argument

@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
 from target.cli.table import load_commands
-from target.command_line.client import ApiCommand
+from target.command_framework.client import ApiCommand
 from tests.campaigns.simulation.management.cell import CellFailed, Lab
 from tests.campaigns.simulation.management.invocations import INVOCATIONS, Invocation
 from tests.campaigns.simulation.management.observation import State, observe, read_wwids

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 from target.management.commands import link, link_address, restore
 from target.management.reconcile import intents
 from target.management.reconcile.reconciler import Reconciler
-from target.volumes import file_opening
+from target.volumes.opening import file_opening
 from tests.support.mutation import mutated
 
 

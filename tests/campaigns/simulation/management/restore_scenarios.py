@@ -32,8 +32,8 @@ from target.replication.replica import record_changes
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.rollback import SnapshotRollback
 from target.snapshots.snapshot_table import SnapshotTable
-from target.volumes.file_system import PageCache
 from target.volumes.file_volume import FileVolume
+from target.volumes.linux.file_system import PageCache
 from tests.campaigns.simulation.management.invocations import NODE
 from tests.campaigns.simulation.management.state_disk import Image, read_image
 from tests.campaigns.simulation.management.steps import (

@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from target.cli.table import load_commands
-from target.command_line.client import ApiCommand
+from target.command_framework.client import ApiCommand
 from target.testing.harness.processes import run_to_end
 from tests.campaigns.simulation.management.contract import ACTIONS, CHECKED
 from tests.campaigns.simulation.management.invocations import NOT_INTERRUPTED, READ_ONLY_COMMANDS

@@ -10,7 +10,7 @@ import pytest
 
 from storage_model.pair.states import PairRole
 from storage_model.pair.timeouts import STOP_GRACE_SECONDS, STOP_PATH_CHANGE_SECONDS
-from target.array import departure
+from target.array.stop import departure
 from target.replication.replica import failover_state
 from tests.campaigns.simulation.management.linux_host import CHECK_SECONDS, LinuxHost
 from tests.campaigns.simulation.management.steps import GOOD_DATA, Scenario, fill, query

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from target.cli.table import load_commands
-from target.command_line.client import ConnectedCommand
+from target.command_framework.client import ConnectedCommand
 from tests.campaigns.simulation.management.fenced_cluster import FencedCluster
 from tests.campaigns.simulation.management.invocations import INVOCATIONS, READ_ONLY_COMMANDS, Invocation
 from tests.campaigns.simulation.management.steps import Scenario, expect_loss, kill

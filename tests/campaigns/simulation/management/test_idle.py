@@ -16,7 +16,7 @@ import pytest
 
 from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS, HEARTBEAT_INTERVAL_SECONDS
 from target.api.health_report import Level
-from target.array.peer import Peer
+from target.array.peering.peer import Peer
 from target.array.verify_schedule import VerifySchedule
 from target.configuration.volumes import Pending
 from target.health import evaluate

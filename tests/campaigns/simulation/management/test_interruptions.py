@@ -5,7 +5,7 @@ import re
 import pytest
 
 from target.cli.table import load_commands
-from target.command_line.client import ConnectedCommand
+from target.command_framework.client import ConnectedCommand
 from tests.campaigns.simulation.management.invocations import INVOCATIONS, NOT_INTERRUPTED, READ_ONLY_COMMANDS
 from tests.campaigns.simulation.management.mutants import MUTANTS
 from tests.campaigns.simulation.management.sweep import CellResult, Selection, Verdict, sweep

@@ -12,7 +12,7 @@ import pytest
 
 from target.runtime.io_counters import RECENT_SECONDS
 from target.runtime.worker_threads import WorkerThreads
-from target.volumes import blocking_io
+from target.volumes.file_io import blocking_io
 from tests.campaigns.simulation.management.steps import GOOD_DATA, fill, query
 from tests.campaigns.simulation.management.world import ADDRESSES
 

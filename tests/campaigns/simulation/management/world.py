@@ -44,17 +44,12 @@ from target.management.services.join_service import JoinService
 from target.network.listener import Client
 from target.runtime.eager import EagerFuture
 from target.runtime.worker_threads import WorkerThreads
-from target.volumes import (
-    blocking_io,
-    file_system,
-    file_volume,
-    inline_io,
-    open_file,
-    store_access,
-    threaded_io,
-    volume_identity,
-)
-from target.volumes.file_system import PAGE_BYTES, RWF_DSYNC, FileExtents, PageCache
+from target.volumes import file_volume, store_access
+from target.volumes.companions import volume_identity
+from target.volumes.file_io import blocking_io, inline_io, threaded_io
+from target.volumes.linux import file_system
+from target.volumes.linux.file_system import PAGE_BYTES, RWF_DSYNC, FileExtents, PageCache
+from target.volumes.opening import open_file
 from tests.campaigns.simulation.arrays import substituted
 from tests.campaigns.simulation.event_loop import PROCESS, Process
 from tests.campaigns.simulation.management.state_disk import Image, StateDisk, read_image

@@ -14,7 +14,7 @@ from target.backup.model.protocol import LIST, ListRequest
 from target.backup.vault import directory
 from target.backup.vault.copied_vault import CopiedVault
 from target.backup.vault.directory import VaultDirectory
-from target.volumes.file_system import punch_hole
+from target.volumes.linux.file_system import punch_hole
 
 _DATA = b"\1" * (2 * REGION_BYTES)
 

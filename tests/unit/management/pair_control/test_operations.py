@@ -23,7 +23,7 @@ from storage_model.standards.scsi_sense import SenseData, encode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
 from target.api.commands.pair import PairUsage, ReplicaUsage
-from target.command_line.scsi_pairs import ScsiPairs
+from target.command_framework.scsi_pairs import ScsiPairs
 from target.management.pair_control.access import Reporter
 from target.management.pair_control.commands import build_resync
 from target.management.pair_control.display import PairUnit, select_by_name

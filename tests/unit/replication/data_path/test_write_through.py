@@ -16,7 +16,7 @@ from target.replication.failover import monitor
 from target.replication.replica import failover_state
 from target.scsi.commands import block as block_commands
 from target.testing.harness.waiting import wait_until
-from target.volumes.unflushed_writes import UnflushedWrites
+from target.volumes.durability.unflushed_writes import UnflushedWrites
 from tests.support.cdbs import write_cdb
 from tests.support.plain_write import submit_write
 from tests.support.two_sites.array import BLOCK, block

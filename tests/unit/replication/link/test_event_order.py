@@ -12,8 +12,8 @@ from storage_model.protocol.hello_frames import Hello, PairsUpdate
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.site_names import SiteNames
 from storage_model.volume import MediumFailure
-from target.array.peer import Peer
-from target.array.shared_target import SharedTarget
+from target.array.peering.peer import Peer
+from target.array.peering.shared_target import SharedTarget
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.replication.link.rpc import reject_call
 from target.replication.witness.store import NoWitness

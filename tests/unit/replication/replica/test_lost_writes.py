@@ -13,8 +13,8 @@ from storage_model.protocol.pair_status import StatusFlag
 from storage_model.volume import Buffer, MediumFailure, NotReady, ReplicationRefused, VolumeError
 from target.replication.data_path.host_access import AccessCase, classify_access
 from target.replication.replica import local_disk
+from target.volumes.durability.unflushed_writes import UnflushedWrites
 from target.volumes.memory_volume import MemoryVolume
-from target.volumes.unflushed_writes import UnflushedWrites
 from tests.support.fake_disk import FakeDisk
 from tests.support.health import health_text, suggested_commands
 from tests.support.two_sites.array import BLOCK, Site, block

@@ -21,7 +21,7 @@ from storage_model.snapshot import SnapshotKind, SnapshotRecord
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import NotReady
 from target.api.progress import Progress
-from target.command_line.progress_view import format_progress
+from target.command_framework.progress_view import format_progress
 from target.management.pair_control import steps
 from target.management.pair_control.access import Reporter
 from target.management.pair_control.display import PairUnit

@@ -16,7 +16,7 @@ from storage_model.process.pem_files import read_pem, read_private_key
 from storage_model.process.secret_files import read_http_token, read_secret
 from storage_model.process.user_files import read_text
 from target.api.prompt import read_token
-from target.command_line.profile import load_profile
+from target.command_framework.profile import load_profile
 from target.configuration.credentials import digest_secrets, load_secrets
 from target.emulator.device_profiles.dumps import read_dump
 from target.emulator.device_profiles.files import SHIPPED, load_device_profile
