@@ -29,9 +29,10 @@ from typing import NamedTuple
 from storage_model.errors import UserError
 from storage_model.volume import VolumeError
 from target.state.metadata_store import ClosedTracker, ClosedVolume, MetadataStore
+from target.store_identity.file_attributes import advance_stamp, read_stamp
 from target.store_identity.verdict import FileMatch
 from target.volumes.companions.companion_files import SIDE_DIRECTORY_SUFFIX
-from target.volumes.companions.volume_identity import advance_stamp, read_stamp, read_volume_id
+from target.volumes.companions.volume_identity import read_volume_id
 from target.volumes.copies.two_pass_copy import RECENT_SECONDS, advance_mtimes, settle_mtimes
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
 

@@ -13,7 +13,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 
-from target.volumes.companions.volume_identity import changing_attributes
+from target.store_identity.file_attributes import changing_attributes
 from target.volumes.durability.unflushed_writes import Range
 
 SEAL_XATTR = "user.pairvol.seal"

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 
 from target.state.metadata_store import MetadataStore
-from target.volumes.companions.volume_identity import Incarnation, read_incarnation, write_incarnation
+from target.store_identity.file_attributes import Incarnation, read_incarnation, write_incarnation
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
 
 

@@ -17,9 +17,9 @@ from target.snapshots.snapshot_volume import SnapshotVolume
 from target.state.content_record import ContentRecord
 from target.state.metadata_store import MetadataStore
 from target.store_identity.content_samples import Comparison, ContentSampler, compare_samples
+from target.store_identity.file_attributes import read_samples_version, write_samples_version
 from target.store_identity.interfaces import OpenStore
 from target.volume import Volume
-from target.volumes.companions.volume_identity import read_samples_version, write_samples_version
 from target.volumes.durability.unflushed_writes import Range
 from target.volumes.file_volume import FileVolume
 from target.volumes.network.nbd_volume import NbdVolume

@@ -27,8 +27,8 @@ from target.scsi.unit.background_operation import BackgroundOperation
 from target.scsi.unit.task import ScsiTask
 from target.snapshots.file_store import SideFileDirectory
 from target.snapshots.rollback import SnapshotRollback
+from target.store_identity.file_attributes import advance_stamp, read_stamp
 from target.testing.harness.waiting import wait_until
-from target.volumes.companions.volume_identity import advance_stamp, read_stamp
 from target.volumes.file_io.blocking_io import BlockingIo
 from tests.support.array_reload import reload_array
 from tests.support.configuration import check_configuration
