@@ -12,15 +12,14 @@ from asyncio import Lock
 from bisect import bisect_left, bisect_right
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from hashlib import sha256
 
 from storage_model.volume import MediumFailure, Writes
 from target.state.content_record import ZEROS_DIGEST, ContentRecord
+from target.store_identity.sampling import SAMPLE_BYTES, compute_digest, spread_samples
 from target.volume import Volume
 from target.volumes.durability.unflushed_writes import Range
 from target.volumes.scattered_reads import read_ranges
 
-SAMPLE_BYTES = 4096
 MAX_RECENT_SAMPLES = 32
 """The most samples of the latest writes. They may be zeros."""
 MAX_DATA_SAMPLES = 32
@@ -232,7 +231,7 @@ class ContentSampler:
         size_bytes = self._store.size_bytes
         first = (await self._store.block_status(0, min(size_bytes, 1 << 30), limit=1))[0]
         start = 0 if first.is_mapped else first.length_bytes
-        return range(start, size_bytes, max(SAMPLE_BYTES, size_bytes // MAX_DATA_SAMPLES))
+        return spread_samples(start, size_bytes)
 
 
 async def _read_digests(store: Volume, offsets: Sequence[int]) -> dict[int, str]:
@@ -250,5 +249,5 @@ async def _read_digests(store: Volume, offsets: Sequence[int]) -> dict[int, str]
         return readable
 
     zeros = bytes(SAMPLE_BYTES)
-    digests = (ZEROS_DIGEST if zeros.startswith(block) else sha256(block).hexdigest()[:16] for block in blocks)
+    digests = (ZEROS_DIGEST if zeros.startswith(block) else compute_digest(block) for block in blocks)
     return dict(zip(offsets, digests, strict=True))

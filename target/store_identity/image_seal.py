@@ -3,17 +3,24 @@
 ``cp`` and ``qemu-img convert`` overwrite a file in place, so it keeps its volume ID. A clean close therefore stores a
 digest of some blocks in an extended attribute. If they differ at the next open, the image gets a new *edition*. The
 open removes the digest before hosts write, so that their own writes never count, even after a crash.
+
+The seal shares only ``sampling`` with the content samples, and cannot become a ``ContentRecord``:
+
+- Users' files have seals with one digest of all blocks, which no digests of single blocks can verify. Ignoring such a
+  seal would serve another image under the old target name, and distrusting it would lock out the hosts of the same one.
+- The seal covers the whole head of the image, with its zeros, because a new partition table or superblock can be
+  anywhere in it. A record of those 288 blocks would not fit into the extended attributes of an ext4 file.
 """
 
 import os
 import re
 from collections.abc import Sequence
 from contextlib import suppress
-from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 
 from target.store_identity.file_attributes import changing_attributes
+from target.store_identity.sampling import SAMPLE_BYTES, compute_digest, spread_samples
 from target.volumes.durability.unflushed_writes import Range
 
 SEAL_XATTR = "user.pairvol.seal"
@@ -21,9 +28,7 @@ _SEAL_PATTERN = re.compile(r"([0-9a-f]*)((?:,[0-9]{1,18})*)(?: ([0-9]{1,18}) ([0
 """The fields of an ``Edition`` and, while no host can write, the size in bytes and the digest."""
 _HEAD_BYTES = (1 << 20) + (128 << 10)
 """The start of an image, with its partition table and the superblock of its first partition."""
-_SPREAD_SAMPLES = 32
 _WRITTEN_SAMPLES = 8
-_SAMPLE_BYTES = 4096
 
 
 class Edition(NamedTuple):
@@ -48,8 +53,8 @@ def break_seal(path: Path, inode: tuple[int, int], *, read_only: bool) -> Editio
     edition = FIRST_EDITION
     with suppress(OSError), changing_attributes(path, inode, is_durable=False) as descriptor:
         edition, size_bytes, digest = _read_seal(descriptor)
-        if digest and digest != (found := _compute_digest(descriptor, size_bytes, edition.written)):
-            edition = Edition(sha256(f"{edition.name} {found}".encode()).hexdigest()[:16])
+        if digest and digest != (found := _digest_image(descriptor, size_bytes, edition.written)):
+            edition = Edition(compute_digest(f"{edition.name} {found}".encode()))
 
         if read_only:
             _write_seal(descriptor, edition)
@@ -77,14 +82,13 @@ def _read_seal(descriptor: int) -> tuple[Edition, int, str]:
 
 def _write_seal(descriptor: int, edition: Edition) -> None:
     size_bytes = os.fstat(descriptor).st_size
-    digest = _compute_digest(descriptor, size_bytes, edition.written)
+    digest = _digest_image(descriptor, size_bytes, edition.written)
     os.setxattr(descriptor, SEAL_XATTR, edition.encode() + f" {size_bytes} {digest}".encode())
 
 
-def _compute_digest(descriptor: int, size_bytes: int, written: Sequence[int]) -> str:
+def _digest_image(descriptor: int, size_bytes: int, written: Sequence[int]) -> str:
     """Return a digest of samples from the first ``size_bytes``, so that an enlarged image stays the same."""
-    spread = range(_HEAD_BYTES, size_bytes, max(_SAMPLE_BYTES, size_bytes // _SPREAD_SAMPLES))
-    digest = sha256(os.pread(descriptor, min(_HEAD_BYTES, size_bytes), 0))
-    for offset in (*spread, *written):
-        digest.update(os.pread(descriptor, max(0, min(_SAMPLE_BYTES, size_bytes - offset)), offset))
-    return digest.hexdigest()[:16]
+    offsets = (*spread_samples(_HEAD_BYTES, size_bytes), *written)
+    head = os.pread(descriptor, min(_HEAD_BYTES, size_bytes), 0)
+    samples = [os.pread(descriptor, max(0, min(SAMPLE_BYTES, size_bytes - offset)), offset) for offset in offsets]
+    return compute_digest(b"".join([head, *samples]))
