@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import math
 import os
 import threading
 from collections.abc import AsyncIterator
@@ -13,7 +14,7 @@ from storage_model.volume import MediumFailure, SpaceExhausted
 from target.volumes import file_volume
 from target.volumes.durability import shared_flushes, write_back_errors
 from target.volumes.durability.shared_flushes import BACKLOG_BYTES, BACKLOG_WRITES, MAX_CONCURRENT_FLUSHES
-from target.volumes.file_io import blocking_io
+from target.volumes.file_io import blocking_io, inline_io
 from target.volumes.file_volume import FileVolume
 
 PAGE = b"x" * 4096
@@ -71,6 +72,7 @@ async def disk(monkeypatch) -> GatedDisk:
 @pytest.fixture
 async def volume(tmp_path, monkeypatch) -> AsyncIterator[FileVolume]:
     monkeypatch.setattr(file_volume, "is_on_memory_fs", lambda descriptor: False)
+    monkeypatch.setattr(inline_io, "_STALL_SECONDS", math.inf)  # after slow writes, FUA writes would share no flush
     volume = FileVolume.open(tmp_path / "v.img", 4 << 20, create=True)
     yield volume
     volume.clear_lost_writes()
