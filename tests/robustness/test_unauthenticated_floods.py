@@ -18,8 +18,8 @@ from storage_model.options.token import VaultToken
 from target.testing.harness.processes import ChildProcess, free_port, running
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import RESERVE_6, write_cdb
-from tests.support.hand_written_sites import BLOCK
 from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite, run_module
+from tests.support.operated_array import BLOCK
 from tests.support.quorum_sites import QuorumSites, quorum_sites, send
 from tests.support.shims import GOOD
 

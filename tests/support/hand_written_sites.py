@@ -6,40 +6,34 @@ from pathlib import Path
 from typing import Self
 
 from initiator_shim.initiator.session_errors import SessionError
-from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import report_pair_status, send_pair_control
 from storage_model.nexus import ITNexus
-from storage_model.pair.protection import Protection
 from storage_model.pair.states import FenceLevel, PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut, encode_claim
-from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from storage_model.protocol.pair_status import PairStatus
 from target.emulator.faults.proxy import CutMode, LinkProxy
-from target.testing.harness.arrays import ArrayProgram, NamedTarget
+from target.testing.harness.arrays import NamedTarget
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
-from tests.support.cdbs import read_cdb, write_cdb
 from tests.support.config_sections import PairSpec, section
-from tests.support.management import manage, reattach
+from tests.support.management import reattach
+from tests.support.operated_array import OPERATOR, OperatedArray
 
-BLOCK = 512
 SERIALS = {"a": "30095", "b": "30096"}
 """Array serial numbers by site. The array with the lower one, A, opens the replication link."""
-OPERATOR = "iqn.2026-11.org.pairvol:operator"
 STATUS_SECONDS = 10.0
 
 
-class ArrayUnderTest(ArrayProgram):
+class ArrayUnderTest(OperatedArray):
     """The array at site ``"a"`` or ``"b"``. The constructor writes its configuration file, ``config``.
 
     A pair's index in ``pairs`` is its LUN. ``listen`` and ``peer`` are the ``host:port`` addresses of the replication
     link, and ``witness`` is a URL. The portal defaults to a free loopback port in the default portal group; ``tag``
     puts it in another group. Ports and the state directory, ``state``, stay the same across restarts.
-    If ``has_operator``, each start opens ``session``, which carries the SCSI and pair commands.
     """
 
     has_operator = True
-    session: IscsiSession | None = None
 
     def __init__(
         self,
@@ -78,48 +72,15 @@ class ArrayUnderTest(ArrayProgram):
     def portal(self) -> NamedTarget:
         return self._portal
 
-    async def start(self) -> Self:
-        await super().start()
-        if self.has_operator:
-            self.session = await self.connect(OPERATOR)
-        return self
-
     async def connect(self, initiator_name: str, isid: bytes = bytes.fromhex("00023d000001")) -> IscsiSession:
         return await super().connect(initiator_name, isid)
-
-    async def kill(self) -> None:
-        await super().kill()
-        if self.session is not None:
-            self.session.close()
-            self.session = None
-
-    async def stop(self) -> None:
-        if self.session is not None:
-            self.session.close()
-        await super().stop()
 
     def file(self, lun_name: str) -> bytes:
         return (self.state / f"{lun_name}.vol").read_bytes()
 
-    # ------------------------------------------------------------------------------------------------------- commands
-
-    async def execute(self, lun: int, cdb: bytes, data_out: bytes = b"", data_in_length: int = 0) -> ScsiOutcome:
-        assert self.session is not None
-        outcome = await self.session.execute(lun, cdb, data_out, data_in_length)
-        while outcome.status == 2 and outcome.sense[2] & 0xF == 6:  # unit attentions: power on, reset, access state
-            outcome = await self.session.execute(lun, cdb, data_out, data_in_length)
-        return outcome
-
     async def reattach(self, host: str = OPERATOR) -> None:
         """Admit ``host``, by default that of this array's own session, to the disks with new WWIDs."""
         await reattach(self.state, host)
-
-    async def write(self, lun: int, lba: int, data: bytes) -> ScsiOutcome:
-        blocks = len(data) // BLOCK
-        return await self.execute(lun, write_cdb(lba, blocks), data)
-
-    async def read(self, lun: int, lba: int, blocks: int = 1) -> ScsiOutcome:
-        return await self.execute(lun, read_cdb(lba, blocks), b"", blocks * BLOCK)
 
     async def status(self, lun: int) -> PairStatus:
         """Return the status of the pair at ``lun``. Raises SessionError."""
@@ -132,10 +93,6 @@ class ArrayUnderTest(ArrayProgram):
             return await report_pair_status(session, lun, STATUS_SECONDS)
         finally:
             session.close()
-
-    async def is_linked(self, lun: int = 0) -> bool:
-        """Return True if the pair at ``lun`` reports that the replication link is up."""
-        return StatusFlag.LINK_UP in (await self.status(lun)).flags
 
     async def until_linked(self, lun: int = 0) -> None:
         """Wait until :meth:`is_linked` is true. Raises WaitTimeout."""
@@ -156,28 +113,6 @@ class ArrayUnderTest(ArrayProgram):
         parameter_list = b"" if claim is None else encode_claim(claim)
         command = PairControlOut(action, options, fence, epoch, len(parameter_list))
         await send_pair_control(self.session, lun, command, parameter_list, 10.0)
-
-    async def until(self, lun: int, state: PairState, within: float = 15.0) -> PairStatus:
-        async def reached() -> PairStatus | None:
-            status = await self.status(lun)
-            return status if status.state is state else None
-
-        status = await wait_until(reached, within=within, what=f"array {self.site} lun {lun} in {state.name}")
-        assert status is not None
-        return status
-
-
-async def until_protected(lun: int, *arrays: ArrayUnderTest) -> None:
-    async def is_protected() -> bool:
-        return all([(await array.status(lun)).protection is Protection.PROTECTED for array in arrays])
-
-    await wait_until(is_protected, within=60, what=f"the protection of LUN {lun}")
-
-
-def sense_of(outcome: ScsiOutcome) -> tuple[int, int]:
-    """Return the sense key and ASC/ASCQ of fixed-format sense data."""
-    assert outcome.status == 2, f"status {outcome.status:02X}h, not CHECK CONDITION"
-    return outcome.sense[2] & 0xF, int.from_bytes(outcome.sense[12:14], "big")
 
 
 class HandWrittenSites:
@@ -274,34 +209,3 @@ class HandWrittenSites:
     def equal(self, lun: int = 0) -> bool:
         name = self.pairs[lun].name
         return self.a.file(name) == self.b.file(name)
-
-
-class PairOfManagedVolumes(HandWrittenSites):
-    """Two hand-written arrays whose pairs come from ``volume add``, so that commands can change them.
-
-    After the start, the pairs are in PAIR, with their P-VOLs at site A. A backend can only name a ``file``.
-    """
-
-    def __init__(self, directory: Path, *pairs: PairSpec, witnesses: tuple[str, str] = ("", "")) -> None:
-        super().__init__(directory, (), witnesses=witnesses)
-        self._wanted = pairs
-
-    async def start(self) -> Self:
-        await super().start()
-        await wait_until(lambda: "is up" in self.a.log and "is up" in self.b.log, what="the link")
-        for pair in self._wanted:
-            await self.add(pair)
-        return self
-
-    async def add(self, pair: PairSpec) -> None:
-        """Add a pair at the next LUN, and wait for PAIR."""
-        lun = len(self.pairs)
-        for array in (self.a, self.b):
-            file = array.state / str((pair.backends or {}).get(array.site, {}).get("file", pair.file_name))
-            await manage(
-                array.state, "volume add", name=pair.name, size=pair.size, lun=lun, file=str(file), mode="local"
-            )
-        mode = {"mode": "active/active"} if pair.active_active else {"mode": "active/passive", "fence": pair.fence}
-        await manage(self.a.state, "volume add", name=pair.name, group=pair.group or None, **mode)
-        self.pairs = (*self.pairs, pair)
-        await self.mirroring(lun)

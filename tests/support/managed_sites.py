@@ -2,7 +2,7 @@
 
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple, Self
@@ -11,15 +11,17 @@ from initiator_shim.initiator.chap import ChapCredentials
 from storage_model.options.address import Address
 from storage_model.options.secret import Secret
 from storage_model.options.token import JoinToken
+from storage_model.pair.states import PairState
 from target.api.protocol import JsonObject
 from target.backup.vault.setup import init_vault
 from target.catalog.witness import WitnessSettings
-from target.emulator.faults.proxy import LinkProxy
+from target.emulator.faults.proxy import CutMode, LinkProxy
 from target.management.setup import commands
 from target.testing.harness.arrays import NamedTarget
 from target.testing.harness.processes import ProcessResult, free_port, run_to_end
 from target.testing.harness.site import SiteProcess
 from target.testing.harness.waiting import wait_until
+from tests.support.operated_array import OPERATOR, OperatedArray
 from tests.support.witness_process import WitnessProcess
 
 TIMEOUT_SECONDS = 120.0
@@ -39,7 +41,7 @@ class HostAccount(NamedTuple):
     shim_token: str
 
 
-class ManagedSite(SiteProcess):
+class ManagedSite(SiteProcess, OperatedArray):
     """The array of the site ``site``, on free loopback ports. ``machine`` names its log and its directory ``state``."""
 
     def __init__(self, directory: Path, site: str, machine: str = "", host: str = "127.0.0.1") -> None:
@@ -60,6 +62,11 @@ class ManagedSite(SiteProcess):
         listen = Address(self.options.host, self.options.link_port)
         self.options = replace(self.options, link_port=port, listen=listen)
         return listen
+
+    def add_operator(self) -> None:
+        """From the next start on, keep a host logged in that has every present and later volume."""
+        self.arguments.append(f"--access=initiator={OPERATOR}")
+        self.has_operator = True
 
     def use_file(self, text: str) -> Path:
         """Write a hand-written configuration, which the array reads from its next start on. Return its path."""
@@ -107,6 +114,10 @@ class ManagedSite(SiteProcess):
         listed = await self.manage("volume list")
         return {volume["name"]: Path(volume["file"]) for volume in listed["volumes"]}
 
+    def file(self, volume: str) -> bytes:
+        """Return the contents of the volume's backing file in the default store."""
+        return (self.state / f"{volume}.img").read_bytes()
+
     async def until_linked(self) -> None:
         """Wait until the replication link is up. Raises WaitTimeout."""
 
@@ -132,15 +143,25 @@ class ManagedSites:
     berlin has the lower serial number. ``witness`` is the built-in witness, which runs only if ``has_witness``.
     If ``has_cable``, the replication link passes through ``cable``, a proxy in this process that can cut or delay it.
     If ``uses_cli``, ``init`` and ``join`` run as commands. Otherwise this process does their work, which is faster.
+    If ``has_operator``, a host stays logged in at each site, and carries its ``read``, ``write`` and ``execute``.
     """
 
     def __init__(
-        self, directory: Path, *, has_witness: bool = True, has_cable: bool = False, uses_cli: bool = False
+        self,
+        directory: Path,
+        *,
+        has_witness: bool = True,
+        has_cable: bool = False,
+        uses_cli: bool = False,
+        has_operator: bool = False,
     ) -> None:
         self.directory = directory
         self.witness = WitnessProcess(directory)
         self.berlin = ManagedSite(directory, "berlin")
         self.paris = ManagedSite(directory, "paris")
+        if has_operator:
+            self.berlin.add_operator()
+            self.paris.add_operator()
         self.cable = LinkProxy()
         self.has_cable = has_cable
         self.uses_cli = uses_cli
@@ -197,6 +218,49 @@ class ManagedSites:
         """Wait until the link is up at both arrays. Raises WaitTimeout."""
         await self.berlin.until_linked()
         await self.paris.until_linked()
+
+    async def cut_link(self) -> None:
+        """Cut ``cable``, and wait until the pair at LUN 0 reports that at both arrays."""
+        self.cable.cut(CutMode.RESET)
+
+        async def is_down() -> bool:
+            return not (await self.berlin.is_linked() or await self.paris.is_linked())
+
+        await wait_until(is_down, what="link down at both arrays")
+
+    async def restore_link(self) -> None:
+        """Undo :meth:`cut_link`, and wait until the pair at LUN 0 reports that at both arrays."""
+        self.cable.restore()
+
+        async def is_up() -> bool:
+            return await self.berlin.is_linked() and await self.paris.is_linked()
+
+        await wait_until(is_up, what="link up at both arrays")
+
+    async def add_pair(
+        self, name: str, size: str = "4MiB", *, files: Mapping[str, Path | str] | None = None, **options: object
+    ) -> None:
+        """Add a volume that is in sync, by default active/passive. ``files`` has particular stores, by site.
+
+        ``options`` are those of ``volume add``. The primary of a new group is at berlin.
+        """
+        if files:
+            # Until its peer answers, a site would give a local volume a LUN from the top of the range.
+            lun = len(await self.berlin.list_files())
+            for site in (self.berlin, self.paris):
+                file = {"file": str(files[site.site])} if site.site in files else {}
+                await site.manage("volume add", name=name, size=size, mode="local", lun=lun, **file)
+
+        added = await self.berlin.manage("volume add", name=name, size=size, **{"mode": "active/passive", **options})
+        await self.mirroring(added["lun"])
+
+    async def mirroring(self, lun: int = 0) -> None:
+        """Wait until both arrays report PAIR."""
+        await self.berlin.until(lun, PairState.PAIR)
+        await self.paris.until(lun, PairState.PAIR)
+
+    def has_equal_replicas(self, volume: str) -> bool:
+        return self.berlin.file(volume) == self.paris.file(volume)
 
     async def cli(self, site: str, *arguments: str) -> ProcessResult:
         """Run the ``pairvol`` program at ``site``."""

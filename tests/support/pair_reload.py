@@ -5,6 +5,7 @@ import asyncio
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.support.array_process import reload_by_signal
 from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
+from tests.support.operated_array import OperatedArray
 
 VOLUME = '[[volumes]]\nname = "later"\nlun = 7\nsize = "{}MiB"\nfile = "later.vol"\n'
 PAIR = '[[pairs]]\nname = "later"\nvolume = "later"\n'
@@ -18,7 +19,7 @@ async def reload(array: ArrayUnderTest, *sections: str) -> str:
     return await reload_by_signal(array)
 
 
-async def write(array: ArrayUnderTest, lun: int, lba: int, data: bytes) -> None:
+async def write(array: OperatedArray, lun: int, lba: int, data: bytes) -> None:
     """Write ``data``, retrying on TASK SET FULL and NOT READY for up to 20 s, as an initiator would."""
     async with asyncio.timeout(20):
         outcome = await array.write(lun, lba, data)

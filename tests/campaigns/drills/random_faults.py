@@ -39,9 +39,9 @@ from tests.campaigns.simulation.management.cell import CellFailed, Lab
 from tests.campaigns.simulation.management.world import MACHINES, START_SECONDS, VAULT, Backup, World
 from tests.support.cdbs import read_cdb, write_cdb
 from tests.support.fake_disk import FakeDisk
-from tests.support.hand_written_sites import BLOCK
 from tests.support.hosts import GOOD, REGION_BYTES, Host
 from tests.support.managed_sites import ManagedSite
+from tests.support.operated_array import BLOCK
 from tests.support.vault_bench import as_image
 
 _KINDS = Kind.ACTIVE_ACTIVE, Kind.REPLICATED

@@ -11,7 +11,8 @@ from storage_model.pair.states import Arbiter, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.testing.harness.waiting import wait_until
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
+from tests.support.operated_array import BLOCK
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload, write
 from tests.support.witness_process import WitnessProcess
 

@@ -8,8 +8,9 @@ from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from target.testing.harness.waiting import wait_until
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import BLOCK, SERIALS, HandWrittenSites
+from tests.support.hand_written_sites import SERIALS, HandWrittenSites
 from tests.support.link_certificates import Authority
+from tests.support.operated_array import BLOCK
 from tests.support.pair_reload import reload
 
 MISMATCH = "could not reconnect after an interruption"

@@ -15,7 +15,8 @@ from storage_model.standards.scsi_pages import VpdPage
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import READ_CAPACITY_10, TEST_UNIT_READY
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
+from tests.support.operated_array import BLOCK
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload, write
 
 SERIAL_NUMBER = build_command("INQUIRY", page_code=VpdPage.UNIT_SERIAL_NUMBER, read=255).cdb

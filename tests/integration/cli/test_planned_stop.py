@@ -9,8 +9,8 @@ import pytest
 
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import write_cdb
-from tests.support.hand_written_sites import BLOCK
 from tests.support.managed_sites import TIMEOUT_SECONDS
+from tests.support.operated_array import BLOCK
 from tests.support.quorum_sites import quorum_sites, send
 from tests.support.shims import GOOD
 

@@ -32,9 +32,10 @@ from target.events.summary import summarize
 from target.testing.harness.processes import ROOT, running
 from target.testing.harness.waiting import wait_until
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import OPERATOR, ArrayUnderTest, HandWrittenSites
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 from tests.support.managed_sites import ManagedSite, ManagedSites
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, local_cli, manage
+from tests.support.operated_array import OPERATOR
 
 
 async def list_events(array: ArrayUnderTest, **arguments: Any) -> list[str]:

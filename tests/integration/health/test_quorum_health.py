@@ -14,9 +14,9 @@ from storage_model.pair.states import PairRole
 from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from tests.support.cdbs import RELEASE_6, RESERVE_6, TEST_UNIT_READY, pr_out_cdb, read_cdb, write_cdb
-from tests.support.hand_written_sites import BLOCK
 from tests.support.health_waits import format_report, has_text, wait_for_health, wait_for_output
 from tests.support.managed_sites import TIMEOUT_SECONDS
+from tests.support.operated_array import BLOCK
 from tests.support.pages import page
 from tests.support.quorum_sites import QUORUM_LUN, QuorumSites, quorum_sites, send
 

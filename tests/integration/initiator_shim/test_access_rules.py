@@ -7,8 +7,8 @@ import pytest
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.support.cdbs import RESERVE_6
 from tests.support.config_sections import section
-from tests.support.hand_written_sites import OPERATOR
 from tests.support.management import manage
+from tests.support.operated_array import OPERATOR
 from tests.support.quorum_cluster import QUORUM, cluster
 
 

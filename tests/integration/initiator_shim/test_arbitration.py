@@ -12,7 +12,7 @@ from storage_model.standards.scsi_task import TaskFunction
 from target.emulator.faults.proxy import CutMode
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import RELEASE_6, RESERVE_6, RESERVE_10, TEST_UNIT_READY, write_cdb
-from tests.support.hand_written_sites import BLOCK
+from tests.support.operated_array import BLOCK
 from tests.support.quorum_cluster import DATA, DEADLINE, QUORUM, cluster
 from tests.support.shims import GOOD, RESERVATION_CONFLICT
 

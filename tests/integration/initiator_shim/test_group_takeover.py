@@ -22,7 +22,8 @@ from storage_model.standards.scsi_sense import SenseKey
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import RESERVE_6, pr_out_cdb, write_cdb
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest
+from tests.support.hand_written_sites import ArrayUnderTest
+from tests.support.operated_array import BLOCK
 from tests.support.pair_reservations import equal_tables
 from tests.support.quorum_cluster import QUORUM, HandWrittenCluster, cluster
 from tests.support.shims import CHECK_CONDITION, GOOD, RESERVATION_CONFLICT
@@ -117,14 +118,14 @@ async def owned_by_a(directory: Path) -> AsyncIterator[HandWrittenCluster]:
             c.host_a, PrOutAction.RESERVE, BasicParameters(KEY_A), ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
         )
         assert await held == GOOD
-        assert await equal_tables(c.arrays, DATA) == (2, {(KEY_A, True), (KEY_B, False)})
+        assert await equal_tables(c.arrays.a, c.arrays.b, lun=DATA) == (2, {(KEY_A, True), (KEY_B, False)})
         yield c
 
 
 @pytest.mark.slow
 async def test_forced_takeover_moves_the_group_after_loss_of_the_owners_array(tmp_path: Path) -> None:
     async with owned_by_a(tmp_path) as c:
-        table = await equal_tables(c.arrays, DATA)
+        table = await equal_tables(c.arrays.a, c.arrays.b, lun=DATA)
         await c.arrays.a.kill()
         c.host_a.close()
         assert await reserve(c.host_b) == RESERVATION_CONFLICT, "a new owner needs the peer's vote"
@@ -141,11 +142,13 @@ async def test_forced_takeover_moves_the_group_after_loss_of_the_owners_array(tm
         c.host_a = await c.shim_a.host("a")
         assert await reserve(c.host_a) == RESERVATION_CONFLICT
         assert await owner(c.arrays.a) == await owner(c.arrays.b) == "b"
-        assert await equal_tables(c.arrays, DATA) == table, "persistent reservations survive the takeover"
+        assert await equal_tables(c.arrays.a, c.arrays.b, lun=DATA) == table, (
+            "persistent reservations survive the takeover"
+        )
         await mirror(c)
         assert sorted([await reserve(c.host_a), await reserve(c.host_b)]) == [GOOD, RESERVATION_CONFLICT]
         await settled(c)
-        assert await equal_tables(c.arrays, DATA) == table
+        assert await equal_tables(c.arrays.a, c.arrays.b, lun=DATA) == table
 
 
 @pytest.mark.slow
@@ -154,7 +157,7 @@ async def test_loss_of_the_owners_array_during_reserve_leaves_consistent_ownersh
     rng = random.Random(4)
     ends = []
     async with owned_by_a(tmp_path) as c:
-        table = await equal_tables(c.arrays, DATA)
+        table = await equal_tables(c.arrays.a, c.arrays.b, lun=DATA)
         duration = 0.1
         for _ in range(6):
             began = time.monotonic()
@@ -178,7 +181,7 @@ async def test_loss_of_the_owners_array_during_reserve_leaves_consistent_ownersh
                 return await owner(c.arrays.a) == await owner(c.arrays.b) == name
 
             await wait_until(owned, what=f"owned by {name or 'nobody'}")
-            assert await equal_tables(c.arrays, DATA) == table
+            assert await equal_tables(c.arrays.a, c.arrays.b, lun=DATA) == table
             c.host_a = await c.shim_a.host("a")
             await mirror(c)
             statuses = await asyncio.gather(reserve(c.host_a), reserve(c.host_b))

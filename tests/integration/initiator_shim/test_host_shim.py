@@ -23,8 +23,8 @@ from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut,
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import RELEASE_6, RESERVE_6, RESERVE_10, write_cdb
-from tests.support.hand_written_sites import BLOCK
 from tests.support.managed_sites import TIMEOUT_SECONDS, run_module
+from tests.support.operated_array import BLOCK
 from tests.support.quorum_sites import QUORUM_LUN, QuorumSites, quorum_sites, send
 from tests.support.shims import GOOD, RESERVATION_CONFLICT
 

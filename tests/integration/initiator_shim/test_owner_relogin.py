@@ -9,7 +9,8 @@ from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from tests.support.cdbs import RESERVE_6, write_cdb
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import BLOCK, HandWrittenSites
+from tests.support.hand_written_sites import HandWrittenSites
+from tests.support.operated_array import BLOCK
 from tests.support.shims import GOOD, RESERVATION_CONFLICT, shim
 
 

@@ -9,7 +9,8 @@ from storage_model.protocol.pair_cdb import PairOut
 from tests.support.cdbs import write_cdb
 from tests.support.client_tools import patterned, run_tool
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import HandWrittenSites, sense_of
+from tests.support.hand_written_sites import HandWrittenSites
+from tests.support.operated_array import sense_of
 from tests.support.shims import ShimUnderTest, shim
 
 SIZE = 16 << 20

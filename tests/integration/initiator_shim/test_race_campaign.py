@@ -24,8 +24,8 @@ from initiator_shim.initiator.transport import IscsiSession
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import RELEASE_6, RESERVE_6, read_cdb, write_cdb
-from tests.support.hand_written_sites import BLOCK
 from tests.support.managed_sites import TIMEOUT_SECONDS
+from tests.support.operated_array import BLOCK
 from tests.support.quorum_sites import QUORUM_LUN, QuorumHost, QuorumSites, quorum_sites, send
 
 RACES = int(os.environ.get("PAIRVOL_RACES", "12"))

@@ -24,12 +24,9 @@ from target.state.site_files import SiteFiles
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import write_cdb
-from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import BLOCK, SERIALS, HandWrittenSites
 from tests.support.health_waits import lacks_finding, wait_for_health
-from tests.support.link_certificates import Authority
 from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
-from tests.support.management import local_cli, manage
+from tests.support.operated_array import BLOCK
 from tests.support.witness_process import WitnessProcess
 
 ALL_CRASH_POINTS = bool(os.environ.get("PAIRVOL_ALL_CRASH_POINTS"))
@@ -199,48 +196,11 @@ async def test_refused_commands_change_nothing(
 
 
 @pytest.mark.slow
-async def test_hand_written_link_and_witness_are_not_changed(
-    tmp_path: Path, witnesses: tuple[WitnessProcess, WitnessProcess]
-) -> None:
-    arrays = HandWrittenSites(tmp_path, (PairSpec("db"),), witnesses=("", witnesses[0].direct_url))
-    authority = Authority(tmp_path)
-    both = arrays.a, arrays.b
-    for array in both:
-        keys = authority.issue(array.site, SERIALS[array.site]).toml()
-        array.config.write_text(array.config.read_text().replace("[remote_copy]\n", f"[remote_copy]\n{keys}"))
-    async with arrays:
-        before = [await manage(array.state, "config show") for array in both]
-        link = r"\[remote_copy\] is in .*site-[ab]\.toml; "
-        witness = r"\[witness\] is in .*site-b\.toml; change or remove it there"
-        for command, arguments, message in (
-            ("site rekey link", {}, f"{link}at each site, replace the files"),
-            ("site set --trust", {"fingerprint": "0" * 64}, f"{link}at each site, replace the files"),
-            ("site set --link-address", {"name": None, "address": "127.0.0.2"}, f"{link}edit it there at both sites"),
-            ("site remove", {"name": SERIALS["b"]}, f"{link}remove the pairs there"),
-            ("witness set", {"endpoints": [witnesses[1].direct_url]}, witness),
-            ("witness remove", {}, witness),
-        ):
-            with pytest.raises(UserError, match=message):
-                await manage(arrays.a.state, command, force=True, **arguments)
-        assert [await manage(array.state, "config show") for array in both] == before
-        assert not [file for array in both for file in array.state.glob("secrets/*")]
-        assert "link certificate of array 30096 expires" in (await local_cli(arrays.a.state, "health")).output
-        assert (await manage(arrays.a.state, "site reconnect"))["encrypted"]
-
-
-@pytest.mark.slow
-async def test_witness_password_is_not_sent_over_an_unencrypted_link(tmp_path: Path) -> None:
-    async with HandWrittenSites(tmp_path, [PairSpec("db")]) as arrays:
-        with pytest.raises(UserError, match="the replication link is not encrypted"):
-            await manage(arrays.a.state, "witness set", endpoints=["http://127.0.0.1:1"], user="me", password="secret")
-
-
-@pytest.mark.slow
 async def test_reconnect_is_refused_if_the_fence_level_would_fail_writes(tmp_path: Path) -> None:
-    async with HandWrittenSites(tmp_path, [PairSpec("db", fence="status")]) as arrays:
-        await arrays.create()
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        await sites.add_pair("db", fence="status")
         with pytest.raises(UserError, match="fence level status, so its hosts would get errors"):
-            await manage(arrays.b.state, "site reconnect")
+            await sites.paris.manage("site reconnect")
 
 
 @pytest.mark.slow

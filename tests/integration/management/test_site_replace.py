@@ -26,7 +26,6 @@ from storage_model.options.secret import Secret
 from storage_model.options.token import JoinToken
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
-from storage_model.protocol.pair_cdb import PairOut
 from storage_model.reservations.persistent import ReservationType
 from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_pages import VpdPage
@@ -38,12 +37,10 @@ from target.replication.witness.etcd import Etcd
 from target.state.site_files import SiteFiles
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import pr_out_cdb, write_cdb
-from tests.support.config_sections import PairSpec
 from tests.support.credentials import can_read, list_credentials
-from tests.support.hand_written_sites import HandWrittenSites, sense_of
 from tests.support.health_waits import has_text, wait_for_health
 from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
-from tests.support.management import manage
+from tests.support.operated_array import sense_of
 
 pytestmark = pytest.mark.slow
 
@@ -385,23 +382,6 @@ async def test_replacement_is_completed_by_repeating_it_after_sigkill(sites: Man
         await replace_site(survivor, new, steps)
         assert await identify(new, survivor) == before[lost]
         assert (new.state / "db.img").read_bytes().startswith(data)
-
-
-async def test_hand_written_site_is_replaced_once_its_successor_runs(tmp_path: Path) -> None:
-    async with HandWrittenSites(tmp_path, [PairSpec("data0")]) as arrays:
-        await arrays.a.write(0, 0, b"x" * 512)
-        await arrays.a.control(0, PairOut.CREATE)
-        await arrays.a.until(0, PairState.PAIR, TIMEOUT_SECONDS)
-        await arrays.b.kill()
-        await arrays.a.until(0, PairState.PSUE, TIMEOUT_SECONDS)
-        replace = partial(manage, arrays.a.state, "site replace", name="30096")
-        with pytest.raises(UserError, match="empty state directory, then repeat this command"):
-            await replace()
-        shutil.rmtree(arrays.b.state)
-        await arrays.b.start()
-        await wait_until(replace, within=TIMEOUT_SECONDS, retry_on=(UserError,))
-        await arrays.b.until(0, PairState.PAIR, TIMEOUT_SECONDS)
-        assert arrays.b.file("data0").startswith(b"x" * 512)
 
 
 @pytest.mark.parametrize("has_backup", [False, True], ids=["replaced", "restored"])

@@ -18,8 +18,8 @@ from target.testing.harness.waiting import wait_until
 from tests.support import pausing_array
 from tests.support.array_process import identity
 from tests.support.cdbs import write_cdb
-from tests.support.hand_written_sites import BLOCK
 from tests.support.managed_sites import ManagedSite, ManagedSites
+from tests.support.operated_array import BLOCK
 
 pytestmark = pytest.mark.slow
 

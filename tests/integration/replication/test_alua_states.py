@@ -12,7 +12,8 @@ from storage_model.standards.scsi_target_port_groups import (
 )
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import TEST_UNIT_READY
-from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites, sense_of
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
+from tests.support.operated_array import sense_of
 
 REPORT = build_command("REPORT TARGET PORT GROUPS", read=4096).cdb
 WRITE_PROTECTED = (7, 0x2700)

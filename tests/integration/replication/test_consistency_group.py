@@ -19,7 +19,8 @@ from target.management.pair_control.takeover import TakeoverResult
 from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
+from tests.support.operated_array import BLOCK
 
 PAIRS = 16
 GROUP = PairOption.GROUP

@@ -24,7 +24,8 @@ from target.replication.resync.copy_task import MAX_CHUNKS_IN_FLIGHT
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import TEST_UNIT_READY, write_cdb
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
+from tests.support.operated_array import BLOCK
 
 WORKERS = 8
 BLOCKS_EACH = 512

@@ -8,7 +8,8 @@ from storage_model.pair.states import PairState
 from target.replication.resync.data_scan import MAX_SCAN_BYTES
 from tests.support.cli import cli
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import BLOCK, HandWrittenSites
+from tests.support.hand_written_sites import HandWrittenSites
+from tests.support.operated_array import BLOCK
 
 RECORD = b"precious".ljust(BLOCK, b".")
 

@@ -15,8 +15,9 @@ from target.emulator.faults.proxy import CutMode
 from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 from tests.support.health_waits import wait_for_output
+from tests.support.operated_array import BLOCK, sense_of
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload
 from tests.support.pair_reservations import equal_tables, read_wwid, register_and_reserve
 from tests.support.witness_process import WitnessProcess
@@ -59,7 +60,7 @@ async def test_resync_rebuilds_a_lost_site_and_keeps_the_reservation(tmp_path: P
         await arrays.create()
         await arrays.a.write(0, 7, RECORD)
         await register_and_reserve(survivor)
-        before = await equal_tables(arrays), await read_wwid(survivor)
+        before = await equal_tables(arrays.a, arrays.b), await read_wwid(survivor)
         await lost.kill()
         assert (await cli(survivor.port, *resync))[0] != 0
         shutil.rmtree(lost.state)
@@ -69,7 +70,7 @@ async def test_resync_rebuilds_a_lost_site_and_keeps_the_reservation(tmp_path: P
         assert (await cli(survivor.port, *resync, "--wait"))[0] == 0
         await arrays.mirroring()
         assert (await lost.read(0, 7)).data_in == RECORD, "a session from before the handshake continues"
-        assert (await equal_tables(arrays), await read_wwid(lost)) == before
+        assert (await equal_tables(arrays.a, arrays.b), await read_wwid(lost)) == before
 
 
 @pytest.mark.slow

@@ -10,7 +10,8 @@ from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.testing.harness.waiting import wait_until
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import BLOCK, HandWrittenSites, sense_of
+from tests.support.hand_written_sites import HandWrittenSites
+from tests.support.operated_array import BLOCK, sense_of
 
 IN_TRANSITION = (0x2, 0x040A)
 WRITE_PROTECTED = (0x7, 0x2700)

@@ -20,7 +20,8 @@ from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import TEST_UNIT_READY, pr_out_cdb, read_cdb, write_cdb
 from tests.support.client_tools import SUITES, run_suite
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
+from tests.support.operated_array import BLOCK
 from tests.support.pair_reservations import CHECK, CONFLICT, GOOD, equal_tables, full_status
 
 
@@ -82,33 +83,33 @@ async def test_reservation_made_at_one_array_is_enforced_at_both(arrays: HandWri
     a, b = await two_hosts(arrays)
     assert await a.out(PrOutAction.RESERVE, kind=ReservationType.EXCLUSIVE_ACCESS) == GOOD
     assert [await a.reads(), await b.reads()] == [GOOD, CONFLICT]
-    assert await equal_tables(arrays) == (2, {(0xA, True), (0xB, False)})
+    assert await equal_tables(arrays.a, arrays.b) == (2, {(0xA, True), (0xB, False)})
     _, descriptors = await full_status(arrays.b)
     assert [status.relative_target_port for status in descriptors] == [1, 1]  # as in each array's INQUIRY data
     assert await b.out(PrOutAction.PREEMPT_AND_ABORT, 0xA, ReservationType.EXCLUSIVE_ACCESS) == GOOD
     assert [await a.reads(), await b.reads()] == [CONFLICT, GOOD]
     assert await a.writes() == CONFLICT
-    assert await equal_tables(arrays) == (3, {(0xB, True)})
+    assert await equal_tables(arrays.a, arrays.b) == (3, {(0xB, True)})
 
 
 async def test_reservation_survives_split_swap_and_restart(arrays: HandWrittenSites) -> None:
     """This holds even without APTPL, because the loss of an array is not a power loss of the pair."""
     a, b = await two_hosts(arrays)
     assert await a.out(PrOutAction.RESERVE, kind=ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY) == GOOD
-    before = await equal_tables(arrays)
+    before = await equal_tables(arrays.a, arrays.b)
     await arrays.a.control(0, PairOut.SPLIT)
     await arrays.b.until(0, PairState.PSUS)
     await arrays.b.control(0, PairOut.SWAP_RESYNC)
     for array in (arrays.a, arrays.b):
         await array.until(0, PairState.PAIR)
-    assert await equal_tables(arrays) == before
+    assert await equal_tables(arrays.a, arrays.b) == before
     assert await b.writes() == GOOD
     for array in (arrays.a, arrays.b):
         await array.kill()
     await arrays.b.start()
     await arrays.a.start()
     await arrays.linked()
-    assert await equal_tables(arrays) == before
+    assert await equal_tables(arrays.a, arrays.b) == before
     await a.connect()
     await b.connect()
     assert await b.writes() == GOOD
@@ -125,16 +126,16 @@ async def test_reservation_survives_a_group_takeover(tmp_path: Path) -> None:
             await arrays.create(lun)
         a, b = await two_hosts(arrays)
         assert await a.out(PrOutAction.RESERVE, kind=ReservationType.EXCLUSIVE_ACCESS) == GOOD
-        before = await equal_tables(arrays)
+        before = await equal_tables(arrays.a, arrays.b)
         await arrays.b.control(1, PairOut.SWAP_RESYNC, PairOption.GROUP)
         for lun in range(2):
             await arrays.a.until(lun, PairState.PAIR)
             assert (await arrays.b.status(lun)).role is PairRole.P_VOL
-        assert await equal_tables(arrays) == before
+        assert await equal_tables(arrays.a, arrays.b) == before
         await arrays.a.kill()
         await arrays.a.start()
         await arrays.linked()
-        assert await equal_tables(arrays) == before
+        assert await equal_tables(arrays.a, arrays.b) == before
         for lun in range(2):
             await arrays.mirroring(lun)
         await arrays.b.control(1, PairOut.SPLIT)
@@ -142,9 +143,9 @@ async def test_reservation_survives_a_group_takeover(tmp_path: Path) -> None:
         claimant = ITNexus(f"iqn.2026-11.org.pairvol:{b.name}", bytes.fromhex("00023d00000c"), 1)
         await arrays.a.control(1, PairOut.SWAP_RESYNC, claim=claimant)  # also swaps data0
         assert [(await arrays.a.status(lun)).role for lun in range(2)] == [PairRole.P_VOL] * 2
-        assert await equal_tables(arrays) == before
+        assert await equal_tables(arrays.a, arrays.b) == before
         assert await b.out(PrOutAction.PREEMPT, 0xA, ReservationType.EXCLUSIVE_ACCESS) == GOOD
-        assert await equal_tables(arrays) == (3, {(0xB, True)})
+        assert await equal_tables(arrays.a, arrays.b) == (3, {(0xB, True)})
 
 
 async def test_only_the_p_vol_array_changes_reservations_during_link_loss(arrays: HandWrittenSites) -> None:
@@ -165,7 +166,7 @@ async def test_only_the_p_vol_array_changes_reservations_during_link_loss(arrays
     assert await a.writes() == GOOD
     await arrays.restore_link()
     await arrays.mirroring()
-    assert await equal_tables(arrays) == (3, {(0xA, True)})
+    assert await equal_tables(arrays.a, arrays.b) == (3, {(0xA, True)})
     assert await b.out(PrOutAction.PREEMPT, 0xA, ReservationType.EXCLUSIVE_ACCESS) == CONFLICT, (
         "it is not registered any more"
     )
@@ -206,11 +207,11 @@ async def test_sigkill_during_preempts_leaves_equal_reservation_state(arrays: Ha
         await wait_until(lambda: settled(arrays), what="equal tables")
         await a.connect()
         await b.connect()
-        generation, holders = await equal_tables(arrays)
+        generation, holders = await equal_tables(arrays.a, arrays.b)
         assert a.good + b.good <= generation <= a.attempts + b.attempts
         assert sum(holder for _, holder in holders) <= 1
         assert await host.out(PrOutAction.REGISTER_AND_IGNORE_EXISTING_KEY, host.key) == GOOD
-        assert (await equal_tables(arrays))[0] == generation + 1
+        assert (await equal_tables(arrays.a, arrays.b))[0] == generation + 1
 
 
 async def settled(arrays: HandWrittenSites) -> bool:
@@ -234,4 +235,4 @@ async def test_libiscsi_suites(arrays: HandWrittenSites, require_tool: Callable[
         await run_suite(tool, suite, b, a)
     for array in (arrays.a, arrays.b):
         assert "Traceback" not in array.log and "internal error" not in array.log
-    assert (await equal_tables(arrays))[1] == set()
+    assert (await equal_tables(arrays.a, arrays.b))[1] == set()

@@ -15,8 +15,9 @@ from tests.support.array_process import identity
 from tests.support.cdbs import pr_in_cdb, pr_out_cdb, write_cdb
 from tests.support.cli import cli
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import OPERATOR, ArrayUnderTest, HandWrittenSites, sense_of
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 from tests.support.management import manage
+from tests.support.operated_array import OPERATOR, sense_of
 
 HOST = "iqn.2026-11.org.example:host"
 NOT_SUPPORTED = (0x5, 0x2500)

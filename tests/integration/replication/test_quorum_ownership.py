@@ -17,7 +17,8 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import RELEASE_6, RESERVE_6, TEST_UNIT_READY, write_cdb
 from tests.support.config_sections import PairSpec, section
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
+from tests.support.operated_array import BLOCK, sense_of
 
 ISID = bytes.fromhex("00023d0000aa")
 CONFLICT = ScsiStatus.RESERVATION_CONFLICT

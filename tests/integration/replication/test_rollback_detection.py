@@ -17,8 +17,9 @@ from storage_model.protocol.pair_status import StatusFlag
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import SYNCHRONIZE_CACHE
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 from tests.support.management import manage
+from tests.support.operated_array import BLOCK, sense_of
 
 OLD = b"O" * BLOCK
 NEW = b"N" * BLOCK

@@ -8,8 +8,9 @@ from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.support.cdbs import write_cdb
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import BLOCK, OPERATOR, HandWrittenSites
+from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.hostile_commands import OWN_KEY, WRITERS_KEY, pr_out, register
+from tests.support.operated_array import BLOCK, OPERATOR
 from tests.support.quorum_sites import send
 
 pytestmark = pytest.mark.slow

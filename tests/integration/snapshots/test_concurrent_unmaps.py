@@ -13,8 +13,8 @@ from initiator_shim.named_commands import build_command
 from storage_model.pair.states import PairState
 from storage_model.volume import UNMAP_PIECE_BYTES
 from tests.support.cdbs import read_cdb, write_cdb
-from tests.support.hand_written_sites import BLOCK
 from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSites
+from tests.support.operated_array import BLOCK
 
 pytestmark = pytest.mark.slow
 

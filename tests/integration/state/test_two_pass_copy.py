@@ -16,8 +16,8 @@ from target.replication.witness.key_file import KeyDatabase
 from target.store_identity import closed_volumes
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import write_cdb
-from tests.support.hand_written_sites import BLOCK
 from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite
+from tests.support.operated_array import BLOCK
 from tests.support.snapshot_array import NEW, OLD, running
 
 

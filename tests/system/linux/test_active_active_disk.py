@@ -10,7 +10,8 @@ from storage_model.protocol.pair_status import StatusFlag
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import SYNCHRONIZE_CACHE
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
+from tests.support.operated_array import BLOCK
 from tests.support.witness_process import WitnessProcess
 from tests.system.linux.failing_disk import FailingDisk, failing_disk
 

@@ -13,8 +13,8 @@ from initiator_shim.named_commands import build_command
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.campaigns.chaos.active_active.history import EMPTY, Kind, Operation
 from tests.support.cdbs import read_cdb, write_cdb
-from tests.support.hand_written_sites import BLOCK
 from tests.support.managed_sites import HostAccount, ManagedSite
+from tests.support.operated_array import BLOCK
 
 BLOCKS = 16
 """Number of test blocks. Each is one 4 KiB page, so that commands take the fast path and are forwarded in batches."""

@@ -43,7 +43,7 @@ from tests.campaigns.simulation.management.steps import (
 from tests.campaigns.simulation.management.world import MACHINES, START_SECONDS, World
 from tests.campaigns.simulation.witness import WITNESS
 from tests.support.cdbs import read_cdb
-from tests.support.hand_written_sites import BLOCK
+from tests.support.operated_array import BLOCK
 
 SCENARIOS: list[Scenario] = []
 _TIMEOUT_SECONDS = 5.0

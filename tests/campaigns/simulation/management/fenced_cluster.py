@@ -19,7 +19,7 @@ from tests.campaigns.simulation.event_loop import Process
 from tests.campaigns.simulation.management.steps import HostSettings
 from tests.campaigns.simulation.management.world import ADDRESSES, START_SECONDS, World
 from tests.support.cdbs import RELEASE_6, RESERVE_6, write_cdb
-from tests.support.hand_written_sites import BLOCK
+from tests.support.operated_array import BLOCK
 
 VOLUMES = ("data", "quorum")
 _SHIM = "shim"

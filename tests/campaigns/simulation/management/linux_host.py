@@ -24,7 +24,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from tests.campaigns.simulation.event_loop import Process
 from tests.campaigns.simulation.management.world import World
 from tests.support.cdbs import RESERVE_6, TEST_UNIT_READY, write_cdb
-from tests.support.hand_written_sites import BLOCK
+from tests.support.operated_array import BLOCK
 
 CHECK_SECONDS = 5.0
 _MODE_SENSE = build_command("MODE SENSE(6)", page_code=ALL_PAGES, read=4).cdb

@@ -58,7 +58,7 @@ from tests.campaigns.simulation.management.steps import (
     query,
 )
 from tests.campaigns.simulation.management.world import MACHINES, START_SECONDS, VAULT, Site, World
-from tests.support.hand_written_sites import BLOCK
+from tests.support.operated_array import BLOCK
 
 SCENARIOS: list[Scenario] = []
 _HOUR_SECONDS = 3600

@@ -18,7 +18,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from tests.campaigns.simulation.event_loop import Process
 from tests.campaigns.simulation.management.world import START_SECONDS, VAULT, World
 from tests.support.cdbs import SYNCHRONIZE_CACHE, read_cdb, write_cdb
-from tests.support.hand_written_sites import BLOCK
+from tests.support.operated_array import BLOCK
 
 type Scenario = Callable[[World], Coroutine[Any, Any, None]]
 type HostSettings = dict[str, Any]

@@ -29,7 +29,7 @@ from tests.campaigns.simulation.management.steps import (
     query,
 )
 from tests.campaigns.simulation.management.world import VAULT, World
-from tests.support.hand_written_sites import BLOCK
+from tests.support.operated_array import BLOCK
 
 CHANGED_DATA = ((NEW_DATA[:BLOCK] + GOOD_DATA[BLOCK : 6 * REGION_BYTES]) * 3)[: len(GOOD_DATA)]
 """The data of the recovery point, with one changed block in 3 of its 16 regions."""

@@ -18,7 +18,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from tests.campaigns.simulation.event_loop import Process
 from tests.campaigns.simulation.management.world import World
 from tests.support.cdbs import read_cdb, write_cdb
-from tests.support.hand_written_sites import BLOCK
+from tests.support.operated_array import BLOCK
 
 _SLOTS = 3
 """The number of blocks that the host writes in each volume. Each is in another region."""

@@ -13,7 +13,8 @@ from storage_model.standards.scsi_pages import VpdPage
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import TEST_UNIT_READY
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
+from tests.support.operated_array import BLOCK, sense_of
 from tests.support.pair_reload import reload
 
 NEEDS_OPERATOR = (2, 0x0403)

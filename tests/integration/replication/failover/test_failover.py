@@ -10,7 +10,8 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of, until_protected
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
+from tests.support.operated_array import BLOCK, sense_of, until_protected
 from tests.support.witness_process import WitnessProcess
 from tests.support.witnesses import each_witness  # noqa: F401 - a fixture
 

@@ -16,8 +16,9 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.witness.store import WitnessEndpoint
 from target.testing.harness.waiting import wait_until
 from tests.support.config_sections import PairSpec, section
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, until_protected
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 from tests.support.link_certificates import Authority
+from tests.support.operated_array import BLOCK, until_protected
 from tests.support.witness_process import EtcdProcess
 from tests.support.witnesses import enable_authentication
 

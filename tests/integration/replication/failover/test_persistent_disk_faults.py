@@ -22,8 +22,9 @@ from target.state.metadata_store import MetadataStore
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import pr_out_cdb, write_cdb
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 from tests.support.loop_device import PAGE, freezable_disk, frozen, shut_down_file_system  # noqa: F401 - a fixture
+from tests.support.operated_array import BLOCK, sense_of
 from tests.support.witness_process import WitnessProcess
 
 LIMIT_SECONDS = {"full": 5.0, "failing": 5.0, "frozen": 15.0}

@@ -10,7 +10,8 @@ from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import RESERVE_6, write_cdb
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import BLOCK, HandWrittenSites
+from tests.support.hand_written_sites import HandWrittenSites
+from tests.support.operated_array import BLOCK
 from tests.support.shims import GOOD, RESERVATION_CONFLICT, shim
 from tests.support.witness_process import WitnessProcess
 

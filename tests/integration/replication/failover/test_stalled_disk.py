@@ -11,8 +11,9 @@ from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.waiting import wait_until
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites, sense_of
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
+from tests.support.operated_array import sense_of
 
 WITHIN_SECONDS = 12.0
 """Limit for the failover, which takes 6 to 7 s. The margin allows for a busy CPU."""

@@ -16,7 +16,8 @@ from storage_model.protocol.pair_cdb import PairOut
 from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.waiting import wait_until
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
+from tests.support.operated_array import BLOCK
 from tests.support.witness_process import WitnessProcess
 
 MIB = 1 << 20

@@ -25,7 +25,8 @@ from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.config_sections import PairSpec
 from tests.support.configuration import parse_config
-from tests.support.hand_written_sites import BLOCK, SERIALS, ArrayUnderTest, HandWrittenSites
+from tests.support.hand_written_sites import SERIALS, ArrayUnderTest, HandWrittenSites
+from tests.support.operated_array import BLOCK
 
 ANSWER_SECONDS = 8.0
 PAIR = PairSpec("data", fence="never")

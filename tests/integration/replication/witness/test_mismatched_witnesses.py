@@ -7,7 +7,8 @@ import pytest
 from storage_model.pair.states import Arbiter
 from target.testing.harness.waiting import wait_until
 from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import BLOCK, HandWrittenSites
+from tests.support.hand_written_sites import HandWrittenSites
+from tests.support.operated_array import BLOCK
 from tests.support.witness_process import WitnessProcess
 
 

@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
+from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.named_commands import build_command
-from initiator_shim.pair_client import send_pair_control
 from storage_model.options.address import Address
-from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PairControlOut, PairOption, PairOut, name_shim
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, name_shim
 from target.management.services.web.load_history import SAMPLE_SECONDS
 from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.processes import free_port, running
@@ -25,19 +25,11 @@ from target.testing.harness.waiting import wait_until
 from tests.support.backups import RARELY, scribble
 from tests.support.browser import DEADLINE_SECONDS, Browser, open_browser
 from tests.support.cdbs import RESERVE_6, write_cdb
-from tests.support.config_sections import PairSpec
-from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
-from tests.support.managed_sites import ManagedSite, ManagedSites
-from tests.support.management import TIMEOUT_SECONDS, connect_admin, manage
+from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
+from tests.support.management import manage
 from tests.support.quorum_sites import quorum_sites, send
-from tests.support.witness_process import WitnessProcess
 from tests.system.linux.network import Namespace
 
-PAIRS = (
-    PairSpec("db", "64MiB", active_active=True, group="shop"),
-    PairSpec("db-log", "16MiB", active_active=True, group="shop"),
-    PairSpec("archive", "32MiB"),
-)
 VIEWS = {"wide": (1200, "light"), "narrow": (360, "dark")}
 NARROW_SITUATIONS = "witness-down", "no-service", "copy", "snapshots", "nodes"
 """Without screenshots, each situation is checked in only one view, because axe-core takes a second."""
@@ -64,52 +56,48 @@ async def check_page(browser: Browser, situation: str, colour: str, *phrases: st
         assert await browser.evaluate("document.documentElement.scrollWidth") <= width, (situation, view)
 
 
-async def create_pair(array: ArrayUnderTest, lun: int, options: PairOption = PairOption.NO_COPY) -> None:
-    session = await connect_admin(array.state)
-    await send_pair_control(session, lun, PairControlOut(PairOut.CREATE, options), b"", TIMEOUT_SECONDS)
-    await session.logout()
+async def add_and_log_in(site: ManagedSite, name: str, volumes: list[str]) -> IscsiSession:
+    host = await site.add_host(name, volumes)
+    return await IscsiSession.connect(*site.address, site.iqn, host.iqn, timeout=TIMEOUT_SECONDS, chap=host.chap)
 
 
 @pytest.mark.slow
 async def test_page_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Path, browser: Browser) -> None:
-    async with WitnessProcess(tmp_path) as witness:
-        sites = HandWrittenSites(
-            tmp_path, PAIRS, witnesses=(witness.direct_url, witness.direct_url), has_operator=False
-        )
-        berlin = sites.a
-        paris = sites.b
+    async with ManagedSites(tmp_path) as sites:
+        berlin = sites.berlin
+        paris = sites.paris
+        witness = sites.witness
         address = f"127.0.0.1:{free_port()}"
-        sites.name_sites()
-        paris.arguments += ["--http", address]
-        async with sites:
-            for array, lun in ((berlin, 0), (berlin, 1), (paris, 2)):
-                await create_pair(array, lun)
-            hosts = [await array.connect(f"iqn.1993-08.org.debian:node{n}") for n, array in ((1, berlin), (2, paris))]
-            await browser.call("Page.navigate", url=f"http://{address}/")
-            paths = "Witness from berlin: connected", "Witness from paris: connected"
-            phrases = "HEALTHY", "active/active", "node1", "iB free of", "berlin info create"
-            await check_page(browser, "healthy", "good", *phrases, *paths)
+        await paris.manage("site set --http", address=address)
+        await sites.add_pair("db", "64MiB", mode="active/active", group="shop")
+        await sites.add_pair("db-log", "16MiB", mode="active/active", group="shop")
+        await paris.manage("volume add", name="archive", size="32MiB", mode="active/passive")
+        hosts = [await add_and_log_in(berlin, "node1", ["shop"]), await add_and_log_in(paris, "node2", ["archive"])]
+        await browser.call("Page.navigate", url=f"http://{address}/")
+        paths = "Witness from berlin: connected", "Witness from paris: connected"
+        phrases = "HEALTHY", "active/active", "node1", "iB free of", "berlin info volume add db"
+        await check_page(browser, "healthy", "good", *phrases, *paths)
 
-            await witness.kill()
-            await check_page(browser, "witness-down", "warning", "from berlin: unusable", "not protected", "-> AT RISK")
-            await witness.start()
-            await browser.until_shown("#health.good", "in sync, protected", *paths)
+        await witness.kill()
+        await check_page(browser, "witness-down", "warning", "from berlin: unusable", "not protected", "-> AT RISK")
+        await witness.start()
+        await browser.until_shown("#health.good", "in sync, protected", *paths)
 
-            await berlin.kill()
-            await check_page(
-                browser, "failover", "warning", "No answer since", "Ready for hosts: 3 of 3", "won the tiebreak"
-            )
-            await berlin.start()
-            await browser.until_shown("#health.good", "link is up", "in sync, protected", *paths)
+        await berlin.kill()
+        await check_page(
+            browser, "failover", "warning", "No answer since", "Ready for hosts: 3 of 3", "won the tiebreak"
+        )
+        await berlin.start()
+        await browser.until_shown("#health.good", "link is up", "in sync, protected", *paths)
 
-            berlin.process.send_signal(signal.SIGKILL)  # at once, or the arrays might choose another arbiter
-            await witness.kill()
-            await check_page(browser, "no-service", "bad", "NO SERVICE at paris", "pairvol pair takeover shop")
+        berlin.process.send_signal(signal.SIGKILL)  # at once, or the arrays might choose another arbiter
+        await witness.kill()
+        await check_page(browser, "no-service", "bad", "NO SERVICE at paris", "pairvol pair takeover shop")
 
-            await paris.kill()
-            await check_page(browser, "no-connection", "bad", "NO CONNECTION to paris", "out of date")
-            for host in hosts:
-                host.close()
+        await paris.kill()
+        await check_page(browser, "no-connection", "bad", "NO CONNECTION to paris", "out of date")
+        for host in hosts:
+            host.close()
 
 
 @pytest.mark.slow
@@ -134,31 +122,29 @@ async def test_page_and_metrics_show_whether_a_node_could_take_over(tmp_path: Pa
 
 @pytest.mark.slow
 async def test_page_shows_a_copy_among_fifty_volumes(tmp_path: Path, browser: Browser) -> None:
-    sites = HandWrittenSites(tmp_path, [PairSpec("db", "128MiB", copy_rate="1MiB")], has_operator=False)
     address = f"127.0.0.1:{free_port()}"
-    sites.name_sites()
-    sites.a.arguments += ["--http", address]
-    sites.a.state.mkdir(mode=0o700)
-    (sites.a.state / "db.vol").write_bytes(b"x" * (128 << 20))
-    async with sites:
-        extra = (PairSpec(f"vm-{lun}", is_paired=False).sections("a", lun) for lun in range(1, 50))
-        sites.a.config.write_text(sites.a.config.read_text() + "".join(extra))
-        await manage(sites.a.state, "config reload")
-        await create_pair(sites.a, 0, PairOption.NONE)
+    (image := tmp_path / "db.img").write_bytes(b"x" * (128 << 20))
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        berlin = sites.berlin
+        await berlin.manage("site set --http", address=address)
+        await berlin.manage("volume add", name="db", file=str(image), mode="local")
+        for lun in range(1, 50):
+            await berlin.manage("volume add", name=f"vm-{lun}", size="4MiB", mode="local")
+        slowly = {"copy_rate": "1MiB"}
+        copy = asyncio.create_task(berlin.manage("volume set", name="db", mode="active/passive", tuning=slowly))
         await browser.call("Page.navigate", url=f"http://{address}/")
         await check_page(browser, "copy", "warning", "AT RISK", "copying", "active/passive", "vm-49")
+        copy.cancel()
 
 
 @pytest.mark.slow
 async def test_page_shows_the_space_and_the_load_of_a_volume_and_the_link(tmp_path: Path, browser: Browser) -> None:
-    sites = HandWrittenSites(tmp_path, [PairSpec("db", "64MiB"), PairSpec("idle")], has_operator=False)
     address = free_port()
-    sites.name_sites()
-    sites.a.arguments += ["--http", f"127.0.0.1:{address}"]
-    async with sites:
-        await create_pair(sites.a, 0)
-        await create_pair(sites.a, 1)
-        host = await sites.a.connect("iqn.1993-08.org.debian:node1")
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        await sites.berlin.manage("site set --http", address=f"127.0.0.1:{address}")
+        await sites.add_pair("db", "64MiB")
+        await sites.add_pair("idle")
+        host = await add_and_log_in(sites.berlin, "node1", ["db"])
         for number in range(24):
             while (await host.execute(0, write_cdb(number * 256, 256), b"x" * (128 << 10))).status:  # unit attentions
                 pass
