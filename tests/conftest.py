@@ -3,7 +3,7 @@
 A *system test* is marked ``system`` or ``slow``, or uses one of the ``require_*`` fixtures. It runs only with
 ``--system``. No test is ever skipped: a missing requirement is a failure.
 
-``--suite`` selects the tests of a stage or a campaign; see ``tests/levels/suites.py``.
+``--suite`` selects the tests of a stage or a campaign, by their marks ``suite`` and ``sample``.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ import pytest
 from target.testing.harness import processes
 from tests.levels.sample import select_sample
 from tests.levels.shuffle import shuffle
-from tests.levels.suites import Suite, can_have_tests, find_suites
+from tests.levels.suites import Suite, can_have_tests, read_suite_marks
 from tests.support.campaigns import SAMPLE_PERCENT
 from tests.support.fork_server import ForkServer
 from tests.support.loop_device import AttachLoop, loop_devices
@@ -95,20 +95,20 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
         return None
 
     source = collection_path.read_text()
-    file = os.path.relpath(collection_path, config.rootpath)
-    return None if any(can_have_tests(suite, file, source) for suite in suites) else True
+    return None if any(can_have_tests(suite, source) for suite in suites) else True
 
 
 @pytest.hookimpl(tryfirst=True)  # pytest-xdist reads the groups in its own implementation of this hook
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Keep the tests that ``--system`` and ``--suite`` select."""
-    marked = {item: _read_suite_marks(item) for item in items}
     fast_tests = [item for item in items if not _is_system_test(item)]
-    selected = set(items if config.getoption("system") else fast_tests)
+    sample = select_sample(fast_tests)
+    suites_of = {item: _find_suites(item, sample) for item in items}
+    _check_files_show_their_suites(suites_of)
 
+    selected = set(items if config.getoption("system") else fast_tests)
     if suites := set(config.getoption("suite")):
-        sample = select_sample(item.nodeid for item in fast_tests)
-        selected = {item for item in selected if suites & _find_suites(item, marked[item], sample)}
+        selected = {item for item in selected if suites & suites_of[item]}
 
     config.hook.pytest_deselected(items=[item for item in items if item not in selected])
     items[:] = [item for item in items if item in selected]
@@ -119,19 +119,22 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             _assign_worker_group(item)
 
 
-def _read_suite_marks(item: pytest.Item) -> set[Suite]:
-    """Return the suites that the marks of a test name. Raises UsageError for an unknown name."""
-    names = [name for mark in item.iter_markers("suite") for name in mark.args]
-    for name in names:
-        if name not in Suite:
-            raise pytest.UsageError(f"{item.nodeid}: unknown suite {name!r}; use one of {', '.join(Suite)}")
-    return set(map(Suite, names))
+def _check_files_show_their_suites(suites_of: dict[pytest.Item, set[Suite]]) -> None:
+    """Raise UsageError if ``pytest_ignore_collect`` would hide a test from its suite, so that nothing would run it."""
+    examples = {(item.path, suite): item for item, suites in suites_of.items() for suite in suites}
+    for (path, suite), item in examples.items():
+        if not can_have_tests(suite, path.read_text()):
+            raise pytest.UsageError(
+                f"{item.nodeid} is in the suite {suite}, but its file does not show that; "
+                "write the mark in that file, with a literal name"
+            )
 
 
-def _find_suites(item: pytest.Item, marked: set[Suite], sample: set[str]) -> set[Suite]:
+def _find_suites(item: pytest.Item, sample: set[pytest.Item]) -> set[Suite]:
+    marked = read_suite_marks(item)
     if _is_system_test(item):
-        return find_suites(item.nodeid, marked)
-    if item.nodeid not in sample:
+        return marked or {Suite.SYSTEM}
+    if item not in sample:
         return {Suite.SYSTEM}
 
     # CI repeats a property test with more examples.

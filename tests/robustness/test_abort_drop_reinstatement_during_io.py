@@ -55,6 +55,8 @@ from tests.robustness.sessions_mid_io import (
 )
 from tests.support.raw_initiator import RawInitiator
 
+pytestmark = pytest.mark.sample("none")
+
 ABORT_TASK = TaskFunction.ABORT_TASK
 
 # These endings have no effect: the array does not read them, or reads them as the rest of a partial PDU.
@@ -67,6 +69,7 @@ INEFFECTIVE = {
 CASES = [(state, ending) for state in STATES for ending in ENDINGS if (state, ending) not in INEFFECTIVE]
 
 
+@pytest.mark.sample("one case")
 @pytest.mark.parametrize(("state", "ending"), CASES)
 async def test_ended_session_leaks_no_resources(state: str, ending: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Checks task sets, block ranges, sessions, nexuses, buffers, asyncio tasks and file descriptors."""

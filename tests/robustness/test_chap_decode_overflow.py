@@ -11,7 +11,7 @@ from tests.robustness.chap_array import CHAP, ChapArray, chap_array
 from tests.support.chap_login import USER, response_to
 from tests.support.raw_initiator import RawInitiator
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.sample("one case")]
 
 MALFORMED = {
     "nothing": "",

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.sample("none")
+
 CONFIG = """
 [array]
 serial = "30096"

@@ -19,6 +19,8 @@ from target.iscsi.events import Limits
 from tests.support.chap_login import SECURITY, ChapLogin, control
 from tests.support.iscsi_driver import IQN, Driver
 
+pytestmark = pytest.mark.sample("one case")
+
 LIMITS = Limits()
 
 

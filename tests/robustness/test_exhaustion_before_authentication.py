@@ -41,6 +41,8 @@ from tests.support.chap_login import SECRET, USER, control
 from tests.support.iscsi_driver import IQN, TARGET
 from tests.support.raw_initiator import RUDE, RawInitiator
 
+pytestmark = pytest.mark.sample("none")
+
 CAP = 4
 LIMITS = Limits(login_connections=6, login_connections_per_address=CAP, login_timeout=30)
 GUEST_RULE = AccessRule("iqn.2026-11.org.example:guest*", chap=ChapAccount("guest", Secret(b"a guest has its own")))
@@ -95,6 +97,7 @@ async def assert_serving(initiator: RawInitiator) -> None:
 # Connection limits
 
 
+@pytest.mark.sample("all")
 async def test_oldest_silent_connection_is_evicted_at_the_per_address_limit(portal: IscsiPortal) -> None:
     async with ConnectionSet(portal) as clients:
         for _ in range(CAP + 2):

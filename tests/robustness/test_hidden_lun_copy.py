@@ -11,6 +11,8 @@ from storage_model.standards.scsi_copy import Cscd
 from target.scsi.unit.lun_mask import LunMask
 from tests.conformance.scsi.copy_bench import PATTERN, SIZE, THIS_UNIT_CSCD_ID, CopyBench, segment, sense
 
+pytestmark = pytest.mark.sample("one case")
+
 MASKED = ITNexus("iqn.2026-11.org.example:masked", b"\x80\0\0\0\0\x09")
 HIDDEN = 1
 

@@ -18,6 +18,8 @@ from target.iscsi.events import Limits
 from tests.support.chap_login import SECURITY, ChapLogin, control
 from tests.support.iscsi_driver import IQN, NAMES, Driver
 
+pytestmark = pytest.mark.sample("one case")
+
 LIMITS = Limits()
 ERROR = LoginStatus.INITIATOR_ERROR
 OK = LoginStatus.SUCCESS

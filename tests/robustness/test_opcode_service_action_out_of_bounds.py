@@ -48,7 +48,7 @@ async def test_truncated_cdb_ends_with_a_status(length: int) -> None:
         assert (await bench.server.execute(task)).status in ANSWERS
 
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.sample("one case")]
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

@@ -24,6 +24,8 @@ from storage_model.standards.scsi_task import ScsiStatus
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, Bench, make_bench
 from tests.support.campaigns import examples
 
+pytestmark = pytest.mark.sample("one case")
+
 REGISTER = 0
 RESERVE = 1
 REGISTER_AND_MOVE = 7

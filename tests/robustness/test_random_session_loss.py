@@ -35,6 +35,8 @@ from tests.robustness.gated_array import (
 )
 from tests.support.raw_initiator import RawInitiator
 
+pytestmark = pytest.mark.sample("none")
+
 INITIATORS = 3
 STEPS = 60
 FUNCTIONS = [function for function in TaskFunction if function is not TaskFunction.TARGET_COLD_RESET]

@@ -144,7 +144,7 @@ async def test_allocation_length_is_obeyed_for_a_missing_lun(request_: str) -> N
 
 # Over a connection
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.sample("one case")]
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

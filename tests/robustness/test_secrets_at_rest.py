@@ -20,6 +20,8 @@ from tests.support.chap_login import SECRET, TARGET_SECRET, TARGET_USER, USER
 from tests.support.client_tools import run_tool
 from tests.support.shims import shim
 
+pytestmark = pytest.mark.sample("none")
+
 ARRAY = ("serve", "--portal", "127.0.0.1:0", "--volume", "1MiB")
 SHIM = ("shim", "--listen", "127.0.0.1:0", "--array", "127.0.0.1:1")
 CLIENT = ("status", "-a", "iscsi://127.0.0.1:1")
@@ -62,6 +64,7 @@ def with_chap(command: Sequence[str], secret: str) -> list[str]:
 COMMANDS = pytest.mark.parametrize("command", [ARRAY, SHIM, CLIENT], ids=["serve", "shim", "status"])
 
 
+@pytest.mark.sample("one case")
 @COMMANDS
 async def test_a_file_that_others_can_read_is_refused(command: Sequence[str], tmp_path: Path) -> None:
     file = secret_file(tmp_path / "the secret", SECRET, 0o644)

@@ -22,6 +22,8 @@ from storage_model.standards.scsi_task import TaskFunction
 from target.iscsi.events import Limits
 from tests.support.iscsi_driver import Driver
 
+pytestmark = pytest.mark.sample("none")
+
 MEBIBYTE = 1 << 20
 FIRST_BURST = 65536
 
@@ -55,6 +57,7 @@ def logged_in(**pairs: str) -> Driver:
     return driver
 
 
+@pytest.mark.sample("all")
 def test_large_writes_allocate_memory_only_when_buffer_space_is_granted() -> None:
     """Ten 64 MiB writes each send one unsolicited byte. The declared length alone must not allocate memory."""
     driver = logged_in()

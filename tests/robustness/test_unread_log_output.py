@@ -18,6 +18,8 @@ from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import TEST_UNIT_READY, write_cdb
 from tests.support.shims import PLAIN_TARGET, plain_array
 
+pytestmark = pytest.mark.sample("none")
+
 PIPE_BYTES = 4096
 """The minimum pipe size, which holds about 20 log lines."""
 SIDES = ("serve", "shim")

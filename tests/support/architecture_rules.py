@@ -569,7 +569,7 @@ def every_test_is_collected(source: SourceFile) -> Iterator[Violation]:
             yield source.violation(
                 node,
                 f"nothing runs {node.name}: pytest collects only files tests/**/test_*.py, and classes Test*. "
-                "If the test is too long for CI, also list it in tests/levels/suites.py.",
+                "If the test is too long for CI, also give it the mark suite.",
             )
 
 

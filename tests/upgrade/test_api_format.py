@@ -11,6 +11,8 @@ from target.management.services.api.openapi import encode_openapi
 from tests.upgrade.api_format import describe_api
 from tests.upgrade.formats import find_changes
 
+pytestmark = pytest.mark.sample("one case")
+
 ADD = "/v1/volume/add"
 TEXT = {"type": "string"}
 

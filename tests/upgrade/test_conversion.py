@@ -25,6 +25,8 @@ from tests.support.managed_sites import ManagedSite
 from tests.upgrade.frozen import ALL_VERSIONS, read_files
 from tests.upgrade.sample_site import unpack_site
 
+pytestmark = pytest.mark.sample("one case")
+
 KILLED = 9
 OLD_RELEASES = [str(each) for each in ALL_VERSIONS if each.read_state_format() != STATE_CHAIN.latest]
 

@@ -17,6 +17,8 @@ from target.ceph.record_upgrade import upgrade_record
 from target.scsi.unit.sanitize_state import EraseMethod
 from tests.upgrade.standalone_samples import HOLDER, PATTERN, RESERVATION_KEYS, Sample
 
+pytestmark = pytest.mark.sample("one case")
+
 RELEASES = Sample.CEPH.list_releases()
 FORMAT_1 = RELEASES[0]
 

@@ -81,7 +81,7 @@ def count_keys(node: FakeKernel) -> int:
 
 
 @pytest.mark.parametrize("ending", ["stopped", "killed"])
-@pytest.mark.parametrize("first", ["node1", "node2"])
+@pytest.mark.parametrize("first", ["node1", pytest.param("node2", marks=pytest.mark.suite("upgrade"))])
 async def test_service_starts_on_either_node_and_fails_over(
     sites: UpgradeSites, cluster: Cluster, ending: str, first: str
 ) -> None:
@@ -110,6 +110,7 @@ async def test_win_at_a_site_that_returns_alone_fences_beyond_its_release(cluste
         check_writer(owner, loser)
 
 
+@pytest.mark.suite("upgrade")
 @pytest.mark.parametrize("arrays", ["previous", "present"])
 @pytest.mark.parametrize("first", ["previous", "present"])
 async def test_agents_of_this_and_the_previous_release_fence_each_other(

@@ -10,6 +10,8 @@ from target.configuration.schema import write_table
 from target.emulator.device_profiles.files import load_device_profile
 from tests.upgrade.standalone_samples import Sample
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.mark.parametrize("release", Sample.PROFILE.list_releases())
 def test_captured_profile_has_the_same_replies_and_login_keys(release: str) -> None:

@@ -47,6 +47,8 @@ from tests.support.backups import read_all
 from tests.support.managed_sites import ManagedSite
 from tests.upgrade.standalone_samples import POINTS, RETENTION, RETIRED, UNNUMBERED_VAULT, Sample
 
+pytestmark = pytest.mark.sample("one case")
+
 RELEASES = Sample.VAULT.list_releases()
 SHOP = list(POINTS["shop"])
 

@@ -21,6 +21,8 @@ from target.replication.witness.key_file import FILE_NAME, KeyDatabase
 from target.replication.witness.server import WitnessServer
 from tests.upgrade.standalone_samples import EMBEDDED_WITNESS, WITNESS_KEYS, Sample
 
+pytestmark = pytest.mark.sample("one case")
+
 RELEASES = Sample.WITNESS.list_releases()
 
 

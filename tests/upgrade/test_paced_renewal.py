@@ -30,7 +30,7 @@ from tests.support.cdbs import RESERVE_6
 from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite
 from tests.upgrade.mixed_sites import MixedSites
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.suite("upgrade")]
 
 QUORUM_LUN = 0
 SILENCE_SECONDS = QUORUM_DEFENCE_SECONDS + 0.5

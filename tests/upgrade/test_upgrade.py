@@ -23,7 +23,7 @@ from tests.upgrade.scenarios import (
 )
 
 # One pytest-xdist worker runs all tests, because they share the fixed ports.
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("upgrade")]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("upgrade"), pytest.mark.suite("upgrade")]
 
 FREEZE_TIMEOUT_SECONDS = 600
 

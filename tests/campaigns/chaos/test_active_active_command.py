@@ -9,6 +9,8 @@ import pytest
 
 from tests.support.client_tools import run_script
 
+pytestmark = pytest.mark.sample("none")
+
 run_campaign = partial(run_script, "tests.campaigns.chaos", "active-active", seconds=120.0)
 FAULTS = ("array A killed", "array B frozen", "machine B paused", "link cut", "witness lost, then the link")
 

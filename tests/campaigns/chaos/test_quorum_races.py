@@ -11,6 +11,8 @@ from tests.campaigns.chaos.quorum.campaign import Fault
 from tests.campaigns.chaos.quorum.history import ClusterHistory, Success
 from tests.support.client_tools import run_script
 
+pytestmark = pytest.mark.sample("none")
+
 run_races = partial(run_script, "tests.campaigns.chaos", "quorum", "--seed", "1", seconds=280.0)
 
 

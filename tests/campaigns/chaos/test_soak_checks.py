@@ -7,6 +7,8 @@ import pytest
 from tests.campaigns.chaos.soak.records import BLOCK_BYTES, RING_BYTES, SLOTS, Ring
 from tests.campaigns.chaos.soak.resources import ResourceHistory
 
+pytestmark = pytest.mark.sample("none")
+
 RING = Ring(2)
 LAST = SLOTS + 123
 """A record of several blocks, in the second turn of the ring."""

@@ -13,6 +13,8 @@ from tests.campaigns.drills.mutants import MUTANTS
 from tests.campaigns.drills.mutation import Mutant
 from tests.campaigns.drills.store_faults.drill import list_store_drills
 
+pytestmark = pytest.mark.sample("one case")
+
 QUICK_SAMPLE = (
     "disk-returns-empty/one-site/file/late",
     "site-lost-in-partition/active-active/file/overlooks",
@@ -74,20 +76,24 @@ def test_mutant_is_caught_only_by_its_violation_and_without_a_crash() -> None:
     assert not mutant.is_caught_in(expected + "    1 ENDS: berlin.log has a traceback\n")
 
 
+@pytest.mark.sample("none")
 async def test_quick_sample_recovers_the_best_copy() -> None:
     await run(*QUICK_SAMPLE)
 
 
+@pytest.mark.sample("none")
 async def test_quick_sample_of_harmless_events_needs_no_confirmation() -> None:
     await run(*HARMLESS_SAMPLE)
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 async def test_each_simulated_disaster_recovers_the_best_copy() -> None:
     last_drills = {drill.disaster: str(drill) for drill in list_drills() if not (drill.needs_root or drill.is_harmless)}
     await run(*last_drills.values(), "machine-rolled-back/one-site/file/overlooks")
 
 
+@pytest.mark.suite("campaigns")
 async def test_sample_that_needs_root_recovers_the_best_copy(
     require_root: None, require_tool: Callable[[str], str]
 ) -> None:
@@ -96,17 +102,20 @@ async def test_sample_that_needs_root_recovers_the_best_copy(
     assert done.status == 0, done.output + done.error
 
 
+@pytest.mark.suite("campaigns")
 async def test_commands_on_a_full_or_hung_store_end_and_lose_nothing(require_root, require_tool):
     require_tool("bindfs")
     done = await run_to_end([str(ROOT / "scripts" / "verify"), "drills", *STORE_SAMPLE], _DEADLINE_SECONDS)
     assert done.status == 0, done.output + done.error
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 async def test_every_point_is_exact_under_random_faults() -> None:
     await run("--random", "10")
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 async def test_seed_of_random_faults_is_repeatable() -> None:
     assert await run("--random", "1") == await run("--random", "1")

@@ -14,6 +14,8 @@ from tests.campaigns.fuzz.live_array import LiveArray
 from tests.campaigns.fuzz.memory_trend import trend
 from tests.support.client_tools import run_script
 
+pytestmark = pytest.mark.sample("none")
+
 MEBIBYTE = 1 << 20
 
 run_fuzz = partial(run_script, "tests.campaigns.fuzz", seconds=60.0)

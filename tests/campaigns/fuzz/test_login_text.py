@@ -3,6 +3,7 @@
 import random
 from dataclasses import replace
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -24,6 +25,8 @@ from target.iscsi.events import Limits
 from tests.campaigns.fuzz.login_texts import login_request, text_request
 from tests.support.campaigns import examples
 from tests.support.iscsi_driver import ISID, NAMES, Driver
+
+pytestmark = pytest.mark.sample("none")
 
 SEEDS = st.integers(0, (1 << 32) - 1)
 SECRET = b"correct horse battery"

@@ -14,6 +14,8 @@ from tests.campaigns.fuzz.parameter_lists import PARAMETER_LISTS, Landmarks, Par
 from tests.campaigns.fuzz.units_of_every_kind import INITIATORS, LUNS, NEXUSES, EveryKind
 from tests.support.campaigns import examples
 
+pytestmark = pytest.mark.sample("none")
+
 # PARAMETER_LISTS covers more service actions than exist; test only the plausible ones.
 _CASES = [
     (opcode, action, made)

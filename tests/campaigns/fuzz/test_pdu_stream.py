@@ -7,6 +7,7 @@ import asyncio
 import random
 from typing import cast
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -26,6 +27,8 @@ from tests.campaigns.fuzz.pdu_streams import StreamState, stream_bytes
 from tests.campaigns.fuzz.units_of_every_kind import LUNS, NEXUSES, EveryKind
 from tests.support.campaigns import examples
 from tests.support.iscsi_driver import TARGET, Driver
+
+pytestmark = pytest.mark.sample("none")
 
 LIMITS = Limits(
     queue_depth=16, data_in_bytes=1 << 20, data_out_bytes=1 << 20, immediate_commands=4, task_management_requests=4

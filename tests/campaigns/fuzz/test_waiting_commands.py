@@ -33,6 +33,8 @@ from tests.conformance.scsi.persistent_reserve import (
 from tests.support.campaigns import sampled
 from tests.support.fake_disk import FakeDisk
 
+pytestmark = pytest.mark.sample("none")
+
 BLOCK = 512
 SIZE = 64 * BLOCK
 NEXUSES = tuple(KEYS)

@@ -8,6 +8,8 @@ import pytest
 
 from target.testing.harness.processes import ROOT
 
+pytestmark = pytest.mark.sample("none")
+
 COMMAND = [sys.executable, "-m", "tests.campaigns.model_check"]
 
 
@@ -15,6 +17,7 @@ def explore(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([*COMMAND, *arguments], cwd=ROOT, capture_output=True, text=True, timeout=300)
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 def test_summary_gives_statistics_and_names_incomplete_scopes() -> None:
     run = explore("--scope", "start", "--scope", "again", "--states", "3000")
@@ -39,6 +42,7 @@ def test_list_names_scopes_and_mutants() -> None:
     assert "scope start: Figure 7" in run.stdout and "mutant two-votes: " in run.stdout
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -56,6 +60,7 @@ def test_invalid_arguments_print_error_and_exit_with_2(arguments: list[str]) -> 
     assert run.stderr
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupt_ends_with_130_and_leaves_no_process(number: signal.Signals) -> None:

@@ -17,6 +17,8 @@ from tests.campaigns.model_check.stepped_loop import SteppedLoop
 from tests.campaigns.model_check.workers import run_search
 from tests.support.cdbs import RESERVE_6
 
+pytestmark = pytest.mark.sample("one case")
+
 SMALL = (
     Scope("race", "", (0, 1), Budget(reserves=2, timeouts=1)),
     Scope("deaths", "", (0, 1), Budget(reserves=2, deaths=1)),
@@ -25,6 +27,7 @@ SMALL = (
 )
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 @pytest.mark.parametrize("scope", SMALL, ids=lambda scope: scope.name)
 def test_small_bound_is_explored_to_the_end_without_a_violation(scope: Scope) -> None:
@@ -33,6 +36,7 @@ def test_small_bound_is_explored_to_the_end_without_a_violation(scope: Scope) ->
     assert outcome.complete and outcome.states > 200 and outcome.audited == 20
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 def test_depth_limited_search_is_complete_with_unexpanded_states() -> None:
     whole = run_search(SCOPES["race"], Limits(audits=0))
@@ -47,6 +51,7 @@ def test_search_stopped_by_state_limit_is_incomplete() -> None:
     assert not outcome.complete and outcome.frontier
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name, scope in SCOPES.items() if not scope.has_tiebreak])
 def test_first_600_states_of_active_passive_scope_have_no_violation(name: str) -> None:
@@ -55,6 +60,7 @@ def test_first_600_states_of_active_passive_scope_have_no_violation(name: str) -
     assert outcome.states >= 600 or outcome.complete
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
@@ -69,6 +75,7 @@ def test_small_scope_of_an_active_active_pair_is_explored_to_the_end(name: str) 
     assert outcome.complete and outcome.states > 300
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["regroup-cut", "regroup-crash", "active-active-swap-blind"])
 def test_change_of_an_active_active_pair_during_a_fault_has_no_violation(name: str) -> None:
@@ -77,6 +84,7 @@ def test_change_of_an_active_active_pair_during_a_fault_has_no_violation(name: s
     assert outcome.complete
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 def test_active_active_io_during_link_loss_has_no_violation() -> None:
     outcome = run_search(SCOPES["active-active-forward"], Limits(states=1_000, audits=5))
@@ -84,6 +92,7 @@ def test_active_active_io_during_link_loss_has_no_violation() -> None:
     assert outcome.states >= 1_000
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["renewal", "swap-primary", "stop-claim-primary", "forced", "loser-in-flight", "remount-primary"]
@@ -110,6 +119,7 @@ QUICK_MUTANTS = frozenset(
 """The mutants with a tiebreak that are caught quickly. ``scripts/verify explore --variants`` checks the others too."""
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.parametrize(
     "name", [name for name, mutant in MUTANTS.items() if name in QUICK_MUTANTS or not mutant.scope.has_tiebreak]
 )
@@ -145,6 +155,7 @@ def test_trace_shows_events_and_outputs() -> None:
     assert any("sends PROPOSE epoch 3" in line for line in trace)
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 def test_search_is_deterministic() -> None:
     first, second = (run_search(SMALL[0], Limits(states=3_000, audits=0)) for _ in range(2))

@@ -21,6 +21,8 @@ from tests.campaigns.simulation.witness import WITNESS
 from tests.campaigns.simulation.world import Script, run_seed
 from tests.support.campaigns import sampled
 
+pytestmark = pytest.mark.sample("none")
+
 _ROLES = (PairRole.P_VOL, PairRole.S_VOL)
 
 
@@ -29,6 +31,7 @@ def violations(script: Script, seed: int, *, uses_leases: bool = False, has_writ
     return run_seed(seed, features=replace(features, has_write_cache=has_write_cache), script=script).violations
 
 
+@pytest.mark.sample("one case")
 @pytest.mark.parametrize("seed", [0, 2])
 def test_array_does_not_enroll_at_witness_over_link_that_only_seems_up(seed: int) -> None:
     """The S-VOL's array is paused during a link loss, the peer's takeover and the loss of the witness's data."""
@@ -85,6 +88,7 @@ def test_witness_that_has_lost_the_result_does_not_elect_the_returning_loser(abs
     assert violations(script, 0) == []
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.parametrize("seed", sampled(range(4), 1))
 def test_failed_flush_causes_no_stale_read_and_mirroring_resumes(seed: int) -> None:
     async def script(cluster: ActiveActiveCluster) -> None:
@@ -234,6 +238,7 @@ def test_mutant_whose_batched_reads_overlap_writes_is_caught(monkeypatch: pytest
     assert any(" reads " in violation for violation in found)
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 def test_resyncs_to_slow_disk_block_hosts_only_without_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     """The volumes must be very slow while the state directory is not, which few seeds produce."""
@@ -253,6 +258,7 @@ def test_resyncs_to_slow_disk_block_hosts_only_without_backoff(monkeypatch: pyte
     assert any("were blocked" in text for seed in range(12) for text in violations(script, seed))
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.parametrize(
     ("role", "seconds"),
     [
@@ -276,6 +282,7 @@ def test_slow_state_directory_blocks_hosts_only_until_the_peer_takes_over(role: 
     assert violations(script, 0) == []
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 def test_array_with_slow_state_directory_resumes_if_its_peer_has_not_taken_over() -> None:
     async def script(cluster: ActiveActiveCluster) -> None:

@@ -7,6 +7,8 @@ import pytest
 from tests.campaigns.simulation.vault.world import run_backup_seed
 from tests.support.client_tools import run_script
 
+pytestmark = pytest.mark.sample("none")
+
 
 @pytest.mark.parametrize("seed", range(4))
 def test_seed_passes(seed: int) -> None:
@@ -14,6 +16,7 @@ def test_seed_passes(seed: int) -> None:
     assert not result.violations and result.checked and result.outcomes["recovery points"] >= 4
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 def test_seed_gives_same_digest_in_another_process() -> None:
     status, output = asyncio.run(run_script("tests.campaigns.simulation", "--backups", "--seed", "5", seconds=60.0))

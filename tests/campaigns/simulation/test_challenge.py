@@ -10,6 +10,8 @@ from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
 from target.replication.control.arming import Arming
 from tests.campaigns.simulation.challenge import Case, Mishap, run_challenge
 
+pytestmark = pytest.mark.sample("none")
+
 RENEWAL_STEPS = (0.0, 0.001, 0.004, 0.008, 0.012, 0.016, 0.02, 0.5, 0.95)
 """Seconds after a renewal was sent. Each message between the sites takes 0.005 s."""
 ARMING_STEPS = (0.0, 0.02, 0.025, 0.03, 0.035, 0.04, 0.05, 0.08, 0.125, 0.135, 0.145, 0.155)
@@ -37,6 +39,7 @@ def list_cases(mishap: Mishap, seconds: float, challenges: Sequence[float] = (0.
         yield Case(mishap, seconds, *moments, *topology)
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 @pytest.mark.parametrize(("mishap", "seconds"), [*FAULTS_OF_THE_PAIR, *FAULTS_OF_THE_OWNER])
 def test_live_owner_keeps_the_disk_if_a_plain_one_does(mishap: Mishap, seconds: float) -> None:
@@ -46,6 +49,7 @@ def test_live_owner_keeps_the_disk_if_a_plain_one_does(mishap: Mishap, seconds: 
         assert not outcome.is_owner_replaced or run_challenge(case, is_paced=False).is_owner_replaced, case
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 @pytest.mark.parametrize(("mishap", "seconds"), LOSSES_OF_THE_ARRAY)
 def test_loss_of_the_owners_array_is_no_silence(mishap: Mishap, seconds: float) -> None:
@@ -79,6 +83,7 @@ def test_overdue_owner_is_replaced_at_once(is_rival_near: bool, has_witness: boo
     assert outcome.seconds < 0.5
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 @pytest.mark.parametrize(("mishap", "seconds"), [*FAULTS_OF_THE_PAIR, *LOSSES_OF_THE_ARRAY, (Mishap.LINK_RESET, 7.0)])
 def test_dead_owner_is_replaced_if_a_plain_one_is(mishap: Mishap, seconds: float) -> None:

@@ -8,6 +8,8 @@ from tests.campaigns.simulation.active_active import ActiveActiveCluster
 from tests.campaigns.simulation.features import DATA, Features
 from tests.campaigns.simulation.world import run_seed
 
+pytestmark = pytest.mark.suite("campaigns")
+
 FEATURES = Features((DATA,), is_active_active=True, has_shims=False, has_snapshots=True)
 
 

@@ -9,6 +9,8 @@ import pytest
 from tests.campaigns.simulation.features import DATA, LOG, Command, Features, Loss, Scenario, draw_features
 from tests.campaigns.simulation.world import run_seed
 
+pytestmark = pytest.mark.sample("none")
+
 ACTIVE_PASSIVE = Features((DATA,), has_shims=False, scenario=Scenario.LOST_CACHES, unreplicated=(LOG,))
 ACTIVE_ACTIVE = replace(ACTIVE_PASSIVE, is_active_active=True)
 
@@ -22,6 +24,7 @@ def test_lost_cache_takes_no_acknowledged_write(loss: Loss, features: Features) 
     assert result.checked and result.faults[loss.value]
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 def test_seeds_reach_each_command_and_each_way_to_make_it_durable() -> None:
     missing = {

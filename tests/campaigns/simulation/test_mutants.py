@@ -24,6 +24,8 @@ from tests.campaigns.simulation.world import run_quorum_seed, run_seed
 from tests.support.managed_sites import run_module
 from tests.support.mutation import BrokenMutant
 
+pytestmark = pytest.mark.sample("one case")
+
 MAX_RUNS = 200
 """The limit of a search. It is far above the usual number, because most changes of the product alter every run."""
 MAX_SEED = 1_000_000
@@ -65,6 +67,7 @@ def check_caught(mutant: Mutant, simulate: Callable[[int], Result], seeds: Itera
     pytest.fail(f"no seed violates {invariant.name} ({invariant.value}); other failures: {other_failures[:3]}")
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", list_names(Search))
 def test_replication_mutant_violates_its_invariant(name: str) -> None:
@@ -72,6 +75,7 @@ def test_replication_mutant_violates_its_invariant(name: str) -> None:
     check_caught(mutant, run_seed, select_seeds(mutant, draw_features))
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", list_names(Search, QUORUM_MUTANTS))
 def test_quorum_mutant_violates_its_invariant(name: str) -> None:
@@ -79,12 +83,14 @@ def test_quorum_mutant_violates_its_invariant(name: str) -> None:
     check_caught(mutant, run_quorum_seed, select_seeds(mutant, draw_quorum_features))
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", BACKUP_MUTANTS)
 def test_backup_mutant_violates_its_invariant(name: str) -> None:
     check_caught(BACKUP_MUTANTS[name], run_backup_seed, range(MAX_RUNS))
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", list_names(DirectedTest, ALL_MUTANTS))
 async def test_mutant_fails_the_assertion_of_its_directed_test(name: str) -> None:
@@ -127,12 +133,14 @@ def _make_raising_mutant(error: Exception) -> Mutant:
     return Mutant((Votes, "propose", lambda original: propose), caught_by=Search(Invariant.RECOVERY))
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 def test_mutant_that_raises_an_index_error_fails_the_test() -> None:
     with pytest.raises(BrokenMutant, match="raised IndexError"):
         check_caught(_make_raising_mutant(IndexError()), run_seed, [0])
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 def test_exception_that_ends_a_run_violates_no_invariant() -> None:
     with pytest.raises(pytest.fail.Exception, match=r"no seed violates RECOVERY.*ZeroDivisionError"):

@@ -15,6 +15,8 @@ from tests.campaigns.simulation.interrupted_resync import InterruptedResync
 from tests.campaigns.simulation.run import Result
 from tests.campaigns.simulation.world import run_seed
 
+pytestmark = pytest.mark.sample("none")
+
 _PAIRS = DATA, LOG
 _FEATURES = Features(_PAIRS, _PAIRS, is_active_active=True, has_shims=False, has_host_faults=False)
 _SEED = 1
@@ -50,6 +52,7 @@ def sweep(steps: Callable[[InterruptedResync, int], Awaitable[bool]]) -> list[Re
     return results
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 def test_takeover_succeeds_after_power_loss_of_both_sites_at_each_step_of_resync() -> None:
     async def steps(scenario: InterruptedResync, step: int) -> bool:
@@ -62,6 +65,7 @@ def test_takeover_succeeds_after_power_loss_of_both_sites_at_each_step_of_resync
     assert not any(result.outcomes["no image: dropped after a fault"] for result in results)
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 def test_restore_resumes_after_power_loss_at_each_step_of_takeover() -> None:
     async def steps(scenario: InterruptedResync, step: int) -> bool:

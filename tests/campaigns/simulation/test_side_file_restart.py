@@ -15,6 +15,8 @@ from tests.campaigns.simulation.disks import Disk
 from tests.campaigns.simulation.journal import Journal
 from tests.campaigns.simulation.side_files import SideFileDisk, SimulatedSideFile
 
+pytestmark = pytest.mark.sample("none")
+
 
 async def test_cached_bit_becomes_durable_although_the_first_start_could_not_flush_it() -> None:
     storage = SideFileDisk(Disk(Random(1), Journal()))

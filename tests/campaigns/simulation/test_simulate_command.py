@@ -10,6 +10,8 @@ import pytest
 from target.testing.harness.processes import ROOT
 from tests.campaigns.simulation.__main__ import main
 
+pytestmark = pytest.mark.sample("none")
+
 COMMAND = [sys.executable, "-m", "tests.campaigns.simulation"]
 
 
@@ -17,6 +19,7 @@ def simulate(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([*COMMAND, *arguments], cwd=ROOT, capture_output=True, text=True, timeout=60)
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 def test_campaign_prints_first_seed_and_statistics() -> None:
     run = simulate("--seeds", "2", "--seed", "110", "--jobs", "2")
@@ -27,6 +30,7 @@ def test_campaign_prints_first_seed_and_statistics() -> None:
     assert "blocks read and checked" in checked and faults.startswith("faults: ")
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 def test_digests_option_prints_the_digest_that_each_seed_has_alone() -> None:
     run = simulate("--seeds", "2", "--seed", "110", "--jobs", "1", "--digests")
@@ -35,6 +39,7 @@ def test_digests_option_prints_the_digest_that_each_seed_has_alone() -> None:
     assert run.stdout.splitlines()[1:3] == alone
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 def test_time_limit_cuts_campaign_short() -> None:
     run = simulate("--seeds", "400", "--seed", "114", "--minutes", "0.0001", "--jobs", "1")
@@ -50,6 +55,7 @@ def test_violation_prints_command_that_reproduces_it() -> None:
     assert run.stdout.endswith("to reproduce: scripts/verify simulate --seed 5 --variant vote-told-before-durable\n")
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 def test_log_option_prints_requested_number_of_lines() -> None:
     run = simulate("--seed", "110", "--log", "5")
@@ -84,12 +90,14 @@ def test_invalid_arguments_print_error(arguments: list[str], capsys: pytest.Capt
     assert "scripts/verify simulate: " in output.err
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 def test_invalid_arguments_exit_with_2() -> None:
     run = simulate("--seeds", "0")
     assert (run.returncode, run.stdout, run.stderr) == (2, "", "scripts/verify simulate: --seeds must be 1 or more\n")
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 @pytest.mark.parametrize(("number", "jobs"), [(signal.SIGINT, "1"), (signal.SIGINT, "2"), (signal.SIGTERM, "2")])
 def test_interrupt_ends_with_130_and_leaves_no_process(number: signal.Signals, jobs: str) -> None:

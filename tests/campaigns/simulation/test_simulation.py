@@ -37,7 +37,10 @@ from tests.campaigns.simulation.sites import SimulatedSites
 from tests.campaigns.simulation.world import run_seed
 from tests.support.campaigns import sampled
 
+pytestmark = pytest.mark.sample("none")
 
+
+@pytest.mark.suite("campaigns")
 @pytest.mark.parametrize("seed", sampled(range(112, 128), 4))
 def test_seed_passes(seed: int) -> None:
     result = run_seed(seed)
@@ -401,6 +404,7 @@ def digest_in_subprocess(seed: int, hash_seed: int, checkout: Path = ROOT) -> st
     return last.removeprefix("digest ")
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [120, 121])
 def test_seed_gives_same_digest_in_every_process(seed: int) -> None:
@@ -420,6 +424,7 @@ def test_seed_gives_same_digest_in_a_checkout_with_another_version_and_path(tmp_
     assert digest_in_subprocess(3, 1, tmp_path) == result.digest
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 def test_seed_gives_same_digest_regardless_of_earlier_runs() -> None:
     digests = [run_seed(seed, digest=True).digest for seed in (110, 111, 110, 111)]

@@ -15,6 +15,8 @@ from tests.campaigns.simulation.features import DATA, Features
 from tests.campaigns.simulation.witness import WITNESS
 from tests.campaigns.simulation.world import Script, run_seed
 
+pytestmark = pytest.mark.sample("none")
+
 LOG = "log0"
 
 
@@ -50,6 +52,7 @@ async def advised_commands(cluster: ActiveActiveCluster, array: SimulatedArray) 
     )
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.parametrize("lost_role", [PairRole.P_VOL, pytest.param(PairRole.S_VOL, marks=pytest.mark.slow)])
 def test_pairs_are_rebuilt_one_by_one_and_then_survive_the_loss_of_the_source(lost_role: PairRole) -> None:
     async def script(cluster: ActiveActiveCluster) -> None:
@@ -71,6 +74,7 @@ def test_pairs_are_rebuilt_one_by_one_and_then_survive_the_loss_of_the_source(lo
     assert violations(script) == []
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 @pytest.mark.parametrize("lost_role", [PairRole.P_VOL, PairRole.S_VOL])
 def test_survivor_without_witness_is_the_source_although_it_has_not_taken_over(lost_role: PairRole) -> None:
@@ -86,6 +90,7 @@ def test_survivor_without_witness_is_the_source_although_it_has_not_taken_over(l
     assert violations(script, is_group=True) == []
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 def test_resync_does_not_retire_a_peer_that_is_only_down() -> None:
     async def script(cluster: ActiveActiveCluster) -> None:
@@ -98,6 +103,7 @@ def test_resync_does_not_retire_a_peer_that_is_only_down() -> None:
     assert violations(script) == []
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.parametrize("informant", [pytest.param("link", marks=pytest.mark.slow), "witness"])
 def test_retired_array_is_refused_and_serves_nothing(informant: str) -> None:
     """Its tiebreak register is still empty, because the survivor had no witness when it accepted the replacement."""
@@ -153,6 +159,7 @@ def test_authorised_replacement_is_rebuilt_without_a_command_after_a_restart() -
     assert violations(script) == []
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("PAIRVOL_REPLACEMENT_SEEDS", "4"))))
 def test_repeated_resync_completes_after_either_array_is_killed(seed: int) -> None:

@@ -9,6 +9,8 @@ from tests.campaigns.chaos.active_active.history import Kind
 from tests.campaigns.simulation.features import DATA, Features
 from tests.campaigns.simulation.world import run_seed
 
+pytestmark = pytest.mark.sample("none")
+
 FEATURES = Features((DATA,), is_active_active=True, has_shims=False, has_host_faults=False)
 SLOW_FLUSH_SECONDS = 7.0
 POLL_SECONDS = 0.1

@@ -14,6 +14,8 @@ from tests.campaigns.simulation.journal import Journal
 from tests.campaigns.simulation.tables import Answer, PendingRequest, Tables
 from tests.campaigns.simulation.winners import Winners
 
+pytestmark = pytest.mark.sample("one case")
+
 KEY = 7
 FORMER = ITNexus("former", bytes(6))
 WINNER = ITNexus("winner", bytes(6))

@@ -10,6 +10,8 @@ from tests.campaigns.simulation.features import make_takeover_features
 from tests.campaigns.simulation.run import Result
 from tests.campaigns.simulation.world import run_seed
 
+pytestmark = pytest.mark.sample("none")
+
 for_both_kinds = pytest.mark.parametrize("has_cluster", [False, True], ids=["active-active", "quorum"])
 
 

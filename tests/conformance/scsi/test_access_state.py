@@ -6,6 +6,8 @@ from storage_model.standards.scsi_target_port_groups import AccessState
 from target.scsi.commands.table import COMMAND_ROWS
 from tests.conformance.scsi.target_ports import PORT_2_A, report, set_states, with_two_ports
 
+pytestmark = pytest.mark.sample("one case")
+
 # SPC-4 5.15.2.4.5, plus the two REPORT SUPPORTED commands, which the standard leaves to the implementation.
 UNAVAILABLE = {
     *("INQUIRY", "REPORT_LUNS", "REQUEST_SENSE", "REPORT_TARGET_PORT_GROUPS", "SET_TARGET_PORT_GROUPS"),

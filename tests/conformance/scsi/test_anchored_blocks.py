@@ -5,6 +5,8 @@ import pytest
 from tests.conformance.scsi.provisioning import fill, read, status
 from tests.support.scsi_codecs import unmap_parameter_list
 
+pytestmark = pytest.mark.sample("one case")
+
 PARAMETERS = unmap_parameter_list([(8, 16)])
 UNMAP = "42 {flags} 00000000 00 0018 00"
 WRITE_SAME_10 = "41 {flags} 00000008 00 0010 00"

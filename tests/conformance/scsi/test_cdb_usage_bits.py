@@ -17,6 +17,8 @@ from storage_model.standards.scsi_task import ScsiStatus
 from tests.conformance.scsi.bench import Bench, make_bench
 from tests.support.supported_commands import SUPPORTED
 
+pytestmark = pytest.mark.sample("one case")
+
 COMMANDS: list[tuple[int, int | None]] = [
     (code, action) for code in sorted(SUPPORTED) for action in (*sorted(SUPPORTED[code]),) or (None,)
 ]

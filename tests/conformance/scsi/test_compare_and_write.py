@@ -7,6 +7,8 @@ import pytest
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 from storage_model.standards.scsi_task import ScsiStatus
 
+pytestmark = pytest.mark.sample("one case")
+
 OLD = b"o" * 512
 NEW = b"n" * 512
 OTHER = b"x" * 512

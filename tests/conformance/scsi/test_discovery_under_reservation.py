@@ -9,6 +9,8 @@ import pytest
 from storage_model.standards.scsi_mode import CACHING_WCE, ModePage
 from storage_model.standards.scsi_task import ScsiStatus
 
+pytestmark = pytest.mark.sample("one case")
+
 RESERVE = "16"
 PERSISTENT = [("5f 00 00 00 00 00000018 00", 0, 1), ("5f 01 03 00 00 00000018 00", 1, 0)]
 """(CDB, key, service action key) for REGISTER, then for RESERVE with Exclusive Access."""

@@ -6,6 +6,8 @@ from storage_model.nexus import ITNexus
 from target.scsi.unit.diagnostic_buffers import MAX_ECHO_BUFFERS
 from tests.conformance.scsi.buffers import read_buffer, write_buffer
 
+pytestmark = pytest.mark.sample("one case")
+
 CAPACITY = 4096
 
 

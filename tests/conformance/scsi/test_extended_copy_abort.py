@@ -11,6 +11,8 @@ from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, stalled_disk
 from tests.conformance.scsi.copy_bench import SIZE, CopyBench, segment, segment_error
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.fixture
 async def slow():

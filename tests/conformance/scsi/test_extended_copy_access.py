@@ -9,6 +9,8 @@ from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B
 from tests.conformance.scsi.copy_bench import PATTERN, SIZE, CopyBench, segment, segment_error
 from tests.support.fake_pair import FakePair
 
+pytestmark = pytest.mark.sample("one case")
+
 WRITE_EXCLUSIVE = 1
 EXCLUSIVE_ACCESS = 3
 WRITE_EXCLUSIVE_REGISTRANTS = 5

@@ -9,6 +9,8 @@ from storage_model.standards.scsi_pages import Designator, DesignatorType
 from tests.conformance.scsi.copy_bench import PATTERN, SIZE, THIS_UNIT_CSCD_ID, CopyBench, segment
 from tests.support.scsi_codecs import encode_copy_request
 
+pytestmark = pytest.mark.sample("one case")
+
 
 async def test_blocks_are_copied_between_lus():
     bench = await CopyBench().fill()

@@ -12,6 +12,8 @@ from storage_model.standards.scsi_copy import (
 )
 from tests.conformance.scsi.copy_bench import SIZE, CopyBench, segment, sense
 
+pytestmark = pytest.mark.sample("one case")
+
 # offsets of the first CSCD and segment descriptors
 CSCD = 16
 SEGMENT = 16 + 3 * 32

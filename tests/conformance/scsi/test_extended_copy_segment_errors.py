@@ -11,6 +11,8 @@ from storage_model.volume import SpaceExhausted
 from tests.conformance.scsi.copy_bench import PATTERN, SIZE, CopyBench, segment, segment_error, sense
 from tests.support.scsi_codecs import encode_copy_request
 
+pytestmark = pytest.mark.sample("one case")
+
 LAST = SIZE // 512
 GOOD = segment(0, 1, 4)
 

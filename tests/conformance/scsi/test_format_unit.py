@@ -8,6 +8,8 @@ from target.scsi.commands.table import COMMAND_ROWS
 from tests.conformance.scsi.bench import NEXUS_B
 from tests.conformance.scsi.sanitize_bench import READ_ONE, REQUEST_SENSE, SIZE, STEPS, WRITE_ONE, SanitizeBench
 
+pytestmark = pytest.mark.sample("one case")
+
 FMTDATA = 0x10
 LONGLIST = 0x20
 # FOV with IP

@@ -2,6 +2,8 @@
 
 import pytest
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.mark.parametrize("first", [0, 1, 2047])
 async def test_everything_is_mapped_written_or_not(full_bench, first):

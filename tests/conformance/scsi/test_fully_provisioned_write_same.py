@@ -5,6 +5,8 @@ import pytest
 from storage_model.standards.scsi_cdb import OperationCode as Code
 from storage_model.standards.scsi_cdb import encode_block_cdb
 
+pytestmark = pytest.mark.sample("one case")
+
 BOTH = pytest.mark.parametrize("code", [Code.WRITE_SAME_10, Code.WRITE_SAME_16], ids=lambda code: code.name)
 
 

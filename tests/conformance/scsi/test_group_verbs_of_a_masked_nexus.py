@@ -16,6 +16,8 @@ from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import BLOCK
 from tests.support.fake_pair import RecordingPair
 
+pytestmark = pytest.mark.sample("one case")
+
 GUEST = ITNexus("iqn.2026-11.org.example:guest", b"\x80\0\0\0\0\x01")
 OPERATOR = ITNexus("iqn.2026-11.org.example:operator", b"\x80\0\0\0\0\x02")
 GROUPS = {0: "db", 1: "db", 2: "db", 3: "web"}

@@ -6,6 +6,8 @@ from storage_model.standards.scsi_pages import BLOCK_LIMITS, Association, Design
 from tests.conformance.scsi.bench import make_bench
 from tests.support.fake_disk import FakeDisk
 
+pytestmark = pytest.mark.sample("one case")
+
 
 async def page(bench, code):
     data = await bench.good(bytes((0x12, 1, code, 0xFF, 0xFF, 0)))

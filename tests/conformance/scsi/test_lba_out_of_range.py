@@ -5,6 +5,8 @@ import pytest
 from storage_model.standards.scsi_cdb import OperationCode as Code
 from storage_model.standards.scsi_cdb import cdb_length, encode_block_cdb
 
+pytestmark = pytest.mark.sample("one case")
+
 CODES = [
     *(Code.READ_6, Code.READ_10, Code.READ_12, Code.READ_16, Code.WRITE_6, Code.WRITE_10, Code.WRITE_12, Code.WRITE_16),
     *(Code.WRITE_AND_VERIFY_10, Code.WRITE_AND_VERIFY_12, Code.WRITE_AND_VERIFY_16),

@@ -4,6 +4,8 @@ import pytest
 
 from tests.conformance.scsi.log_pages import READ, READ_ERRORS, WRITE, WRITE_ERRORS, uncorrected
 
+pytestmark = pytest.mark.sample("one case")
+
 
 def log_select(page=0, *, reset=False, control=1, subpage=0, length=0):
     return bytes((0x4C, 2 * reset, control << 6 | page, subpage, 0, 0, 0)) + length.to_bytes(2, "big") + b"\0"

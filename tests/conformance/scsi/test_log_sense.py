@@ -17,6 +17,8 @@ from tests.conformance.scsi.log_pages import (
 )
 from tests.support.scsi_codecs import decode_log_parameters
 
+pytestmark = pytest.mark.sample("one case")
+
 
 async def test_supported_pages_are_sorted_and_readable(bench):
     """SPC-4 7.3.17."""

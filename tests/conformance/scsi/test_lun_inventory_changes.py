@@ -8,6 +8,8 @@ from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.lun_mask import LunMask
 from target.volumes.memory_volume import MemoryVolume
 
+pytestmark = pytest.mark.sample("one case")
+
 
 def add_unit(bench, lun=1):
     unit = LogicalUnit(lun, MemoryVolume(1 << 20), UnitIdentity("new"))

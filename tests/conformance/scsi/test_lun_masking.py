@@ -17,6 +17,8 @@ from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import BLOCK
 from tests.support.fake_disk import FakeDisk
 
+pytestmark = pytest.mark.sample("one case")
+
 MASKED = ITNexus("iqn.2026-11.org.example:masked", b"\x80\0\0\0\0\x01")
 OTHER = ITNexus("iqn.2026-11.org.example:other", b"\x80\0\0\0\0\x02")
 TEST_UNIT_READY = "00"

@@ -13,6 +13,8 @@ from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.volumes.file_volume import FileVolume
 from tests.support.fake_disk import FakeDisk
 
+pytestmark = pytest.mark.sample("one case")
+
 READ = "28 00 00000010 00 0008"
 WRITE = "2a 00 00000010 00 0008"
 

@@ -2,6 +2,8 @@
 
 import pytest
 
+pytestmark = pytest.mark.sample("one case")
+
 EJECT = "1b 00 00 00 02"
 LOAD = "1b 00 00 00 03"
 START = "1b 00 00 00 01"

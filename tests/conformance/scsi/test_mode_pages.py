@@ -6,6 +6,8 @@ from storage_model.standards.scsi_sense import DESCRIPTOR_CURRENT
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.conformance.scsi.bench import make_cached_bench
 
+pytestmark = pytest.mark.sample("one case")
+
 SENSE_6_ALL = "1a 00 3f 00 ff 00"
 SENSE_6_CONTROL = "1a 08 0a 00 ff 00"
 SENSE_6_CACHING = "1a 08 08 00 ff 00"

@@ -2,6 +2,8 @@
 
 import pytest
 
+pytestmark = pytest.mark.sample("one case")
+
 EXTENSION = bytes.fromhex("4a01001c01") + bytes(27)
 
 

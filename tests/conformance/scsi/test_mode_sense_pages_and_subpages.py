@@ -2,6 +2,8 @@
 
 import pytest
 
+pytestmark = pytest.mark.sample("one case")
+
 PAGES = {
     # SBC-3 6.5.8: read-write error recovery.
     (0x01, 0x00): "01 0a" + "00" * 10,

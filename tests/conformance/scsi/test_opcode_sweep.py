@@ -7,6 +7,8 @@ from storage_model.standards.scsi_task import ScsiStatus
 from tests.conformance.scsi.bench import Bench, make_bench
 from tests.support.supported_commands import ANSWERED_WITHOUT_A_UNIT, SUPPORTED
 
+pytestmark = pytest.mark.sample("one case")
+
 STATUSES = (ScsiStatus.GOOD, ScsiStatus.CHECK_CONDITION, ScsiStatus.RESERVATION_CONFLICT)
 
 

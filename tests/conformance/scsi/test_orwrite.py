@@ -12,6 +12,8 @@ from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from tests.support.fake_disk import FakeDisk
 
+pytestmark = pytest.mark.sample("one case")
+
 READ = encode_block_cdb(Code.READ_16, 8, 4)
 
 

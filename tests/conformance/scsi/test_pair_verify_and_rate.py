@@ -7,6 +7,8 @@ from storage_model.pair.states import PairRole, Refusal
 from tests.conformance.scsi.bench import make_bench
 from tests.support.fake_pair import FakePair
 
+pytestmark = pytest.mark.sample("one case")
+
 VERIFY = "c1 07 00 00 00000000 0000 00000000 0000"
 RATE = "c1 08 00 00 00000000 0000 00000008 0000"
 

@@ -16,6 +16,8 @@ from tests.conformance.scsi.persistent_reserve import (
     write_status,
 )
 
+pytestmark = pytest.mark.sample("one case")
+
 RESERVE_OR_RELEASE = ["16", "17", "56", "57"]
 
 

@@ -16,6 +16,8 @@ from tests.conformance.scsi.persistent_reserve import (
     write_status,
 )
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.mark.parametrize("kind", TYPES)
 @pytest.mark.parametrize("function", ABORTING_FUNCTIONS)

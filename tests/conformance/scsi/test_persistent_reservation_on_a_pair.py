@@ -15,6 +15,8 @@ from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, make_bench
 from tests.conformance.scsi.persistent_reserve import EA, KEY_A, REGISTER, RESERVE, out_cdb
 from tests.support.fake_pair import FakePair
 
+pytestmark = pytest.mark.sample("one case")
+
 IN = "5e 00 00 00 00 00 00 00 ff"
 
 

@@ -23,6 +23,8 @@ from tests.conformance.scsi.persistent_reserve import (
     Reservations,
 )
 
+pytestmark = pytest.mark.sample("one case")
+
 
 class Store:
     """An in-memory reservation store whose ``save`` blocks until ``proceed`` is set."""

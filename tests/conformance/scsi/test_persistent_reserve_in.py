@@ -19,6 +19,8 @@ from tests.conformance.scsi.persistent_reserve import (
 from tests.conformance.scsi.target_ports import PORT_2_A, with_two_ports
 from tests.support.scsi_codecs import decode_full_status
 
+pytestmark = pytest.mark.sample("one case")
+
 READ_KEYS, READ_RESERVATION, REPORT_CAPABILITIES, READ_FULL_STATUS = range(4)
 
 

@@ -18,6 +18,8 @@ from tests.conformance.scsi.persistent_reserve import (
 )
 from tests.conformance.scsi.target_ports import PORT_2_A, PORT_2_B, with_two_ports
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.fixture
 def pr(bench):

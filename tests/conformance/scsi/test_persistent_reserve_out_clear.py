@@ -15,6 +15,8 @@ from tests.conformance.scsi.persistent_reserve import (
     write_status,
 )
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.mark.parametrize("kind", [None, *TYPES])
 async def test_clear_by_any_registrant_removes_registrations_and_reservation(pr, kind):

@@ -5,6 +5,8 @@ import pytest
 from tests.conformance.scsi.bench import NEXUS_A
 from tests.conformance.scsi.persistent_reserve import KEY_A, REGISTER_AND_MOVE, out_cdb
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.mark.parametrize("action", range(8))
 @pytest.mark.parametrize("length", [0, 1, 8, 23, 25, 28, 64 << 10, (64 << 10) + 1, 1 << 20, 0xFFFFFFFF])

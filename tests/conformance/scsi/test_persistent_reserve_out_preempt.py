@@ -22,6 +22,8 @@ from tests.conformance.scsi.persistent_reserve import (
     write_status,
 )
 
+pytestmark = pytest.mark.sample("one case")
+
 SINGLE = [kind for kind in TYPES if kind not in AR]
 
 

@@ -23,6 +23,8 @@ from tests.conformance.scsi.persistent_reserve import (
     Reservations,
 )
 
+pytestmark = pytest.mark.sample("one case")
+
 WRITE = "2a 00 00000000 00 0001"
 READ = "28 00 00000000 00 0001"
 

@@ -17,6 +17,8 @@ from tests.conformance.scsi.persistent_reserve import (
     WE,
 )
 
+pytestmark = pytest.mark.sample("one case")
+
 NEW = 0xFFFFFFFFFFFFFFFF
 
 

@@ -18,6 +18,8 @@ from tests.conformance.scsi.persistent_reserve import (
     write_status,
 )
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.mark.parametrize("kind", TYPES)
 async def test_release_by_the_holder_keeps_the_registrations(pr, kind):

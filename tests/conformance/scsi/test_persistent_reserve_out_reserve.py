@@ -21,6 +21,8 @@ from tests.conformance.scsi.persistent_reserve import (
     write_status,
 )
 
+pytestmark = pytest.mark.sample("one case")
+
 
 async def test_reserve_by_unregistered_nexus_conflicts(pr):
     assert await pr.out(RESERVE, NEXUS_A, kind=WE, key=0) is CONFLICT

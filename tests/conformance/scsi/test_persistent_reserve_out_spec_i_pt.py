@@ -23,6 +23,8 @@ from tests.conformance.scsi.persistent_reserve import (
 )
 from tests.conformance.scsi.target_ports import PORT_2_A, PORT_2_B, with_two_ports
 
+pytestmark = pytest.mark.sample("one case")
+
 ABSENT = ITNexus("iqn.2026-11.org.example:absent", b"\x80\0\0\0\0\x0f")
 
 

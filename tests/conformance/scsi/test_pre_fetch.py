@@ -6,6 +6,8 @@ from storage_model.standards.scsi_cdb import OperationCode as Code
 from storage_model.standards.scsi_cdb import encode_block_cdb
 from storage_model.standards.scsi_task import ScsiStatus
 
+pytestmark = pytest.mark.sample("one case")
+
 CODES = [Code.PRE_FETCH_10, Code.PRE_FETCH_16]
 
 

@@ -9,6 +9,8 @@ from storage_model.standards.scsi_cdb import encode_block_cdb
 from tests.conformance.scsi.provisioning import fill, read, status
 from tests.support.scsi_codecs import unmap_parameter_list
 
+pytestmark = pytest.mark.sample("one case")
+
 
 def unmap_cdb(length):
     return b"\x42" + bytes(6) + length.to_bytes(2, "big") + b"\0"

@@ -2,6 +2,8 @@
 
 import pytest
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.mark.parametrize("lists", range(0, 0x20, 0x08), ids=["none", "GLIST", "PLIST", "both"])
 @pytest.mark.parametrize("defect_format", [0b000, 0b011, 0b100, 0b101])

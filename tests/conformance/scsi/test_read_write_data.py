@@ -4,6 +4,8 @@ import pytest
 
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 
+pytestmark = pytest.mark.sample("one case")
+
 PAIRS = [
     (OperationCode.READ_6, OperationCode.WRITE_6),
     (OperationCode.READ_10, OperationCode.WRITE_10),

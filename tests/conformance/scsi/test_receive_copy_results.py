@@ -12,6 +12,8 @@ from target.scsi.unit.copy_operations import MAX_RETAINED_COPIES
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, stalled_disk
 from tests.conformance.scsi.copy_bench import SIZE, CopyBench, segment, segment_error, sense
 
+pytestmark = pytest.mark.sample("one case")
+
 STATUS = 0x00
 DATA = 0x01
 PARAMETERS = 0x03

@@ -4,6 +4,8 @@ import pytest
 
 from target.scsi.commands.table import COMMAND_ROWS
 
+pytestmark = pytest.mark.sample("one case")
+
 ROWS = [row for row in COMMAND_ROWS if row.name != "CRYPTOGRAPHIC_ERASE"]
 """The commands of an unencrypted LU. test_sanitize_cryptographic_erase.py covers encrypted LUs."""
 

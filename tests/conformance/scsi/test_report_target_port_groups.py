@@ -6,6 +6,8 @@ from storage_model.standards.scsi_target_port_groups import AccessState, StatusC
 from target.scsi.unit.alua_transition import set_access_states
 from tests.conformance.scsi.target_ports import PORT_2_A, REPORT, report, set_states, with_two_ports
 
+pytestmark = pytest.mark.sample("one case")
+
 TWO_GROUPS = bytes.fromhex(
     "00000018"  # RETURN DATA LENGTH
     "00 0f 0001 00 00 00 01  0000 0001"  # active/optimized; U_SUP S_SUP AN_SUP AO_SUP; one port, number 1

@@ -7,6 +7,8 @@ from storage_model.standards.scsi_target_port_groups import AccessState
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.conformance.scsi.target_ports import PORT_2_A, with_two_ports
 
+pytestmark = pytest.mark.sample("one case")
+
 
 async def test_no_sense_when_nothing_is_pending(bench):
     data = await bench.good("03 00 00 00 fc 00")

@@ -13,6 +13,8 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.scsi.commands.table import COMMAND_ROWS
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, Bench, make_bench
 
+pytestmark = pytest.mark.sample("one case")
+
 # Columns (A: allowed, C: conflict):
 #   RESERVE: another nexus holds a SCSI-2 reservation (SPC-2 table 10, SBC-3 table 4, SPC-2 table B.2)
 # The other columns apply if another nexus holds a persistent reservation (SPC-4 table 65, SBC-3 and SBC-4 table 13):

@@ -8,6 +8,8 @@ import pytest
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 
+pytestmark = pytest.mark.sample("one case")
+
 RESERVE = ("16", "56")
 RELEASE = ("17", "57")
 

@@ -15,6 +15,8 @@ from tests.conformance.scsi.bench import ABORTING_FUNCTIONS, NEXUS_A, NEXUS_B, m
 from tests.support.cdbs import RELEASE_6, RESERVE_6, SYNCHRONIZE_CACHE, read_cdb, write_cdb
 from tests.support.hostile_commands import OWN_KEY, RESERVATION_TYPES, WRITERS_KEY, list_attempts, pr_out, register
 
+pytestmark = pytest.mark.sample("one case")
+
 GOOD = ScsiStatus.GOOD
 CONFLICT = ScsiStatus.RESERVATION_CONFLICT
 DATA = b"w" * 512

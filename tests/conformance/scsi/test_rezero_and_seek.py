@@ -5,6 +5,8 @@ import pytest
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.conformance.scsi.bench import make_bench
 
+pytestmark = pytest.mark.sample("one case")
+
 LAST = 2047
 
 

@@ -10,6 +10,8 @@ from target.scsi.unit.task import ScsiTask
 from tests.conformance.scsi.bench import ABORTING_FUNCTIONS, NEXUS_A, NEXUS_B, stalled_disk
 from tests.conformance.scsi.sanitize_bench import REQUEST_SENSE, SIZE, STEPS, SanitizeBench
 
+pytestmark = pytest.mark.sample("one case")
+
 
 async def assert_operation_completes(unit):
     unit.lu.unit_attentions.pending.clear()

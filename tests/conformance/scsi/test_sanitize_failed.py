@@ -9,6 +9,8 @@ from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure, SpaceExhausted
 from tests.conformance.scsi.sanitize_bench import READ_ONE, REQUEST_SENSE, SIZE, STEPS, WRITE_ONE, SanitizeBench
 
+pytestmark = pytest.mark.sample("one case")
+
 FAILED = "3h 31h/03h"
 EXIT = "48 1f"
 

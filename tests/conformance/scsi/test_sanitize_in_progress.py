@@ -11,6 +11,8 @@ from tests.conformance.scsi.bench import NEXUS_B
 from tests.conformance.scsi.copy_bench import CopyBench, segment, segment_error
 from tests.conformance.scsi.sanitize_bench import READ_ONE, REQUEST_SENSE, STEPS, SanitizeBench, Steps
 
+pytestmark = pytest.mark.sample("one case")
+
 IN_PROGRESS = "2h 04h/1Bh"
 ALLOWED = {
     "INQUIRY",

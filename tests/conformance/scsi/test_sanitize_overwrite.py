@@ -9,6 +9,8 @@ from tests.conformance.scsi.bench import NEXUS_B
 from tests.conformance.scsi.sanitize_bench import SIZE, STEPS, SanitizeBench
 from tests.support.fake_disk import Call
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.fixture
 async def unit():

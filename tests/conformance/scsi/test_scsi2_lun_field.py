@@ -16,6 +16,8 @@ from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import BLOCK, BLOCKS, NEXUS_A, NEXUS_B, Bench, make_bench
 
+pytestmark = pytest.mark.sample("one case")
+
 TEST_UNIT_READY = bytes(6)
 INQUIRY = bytes.fromhex("12 00 00 0024 00")
 OWN_FIELD = (Code.FORMAT_UNIT, Code.SANITIZE, Code.SEND_DIAGNOSTIC, (Code.MAINTENANCE_IN, 0x0A))

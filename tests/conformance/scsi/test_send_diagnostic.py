@@ -5,6 +5,8 @@ import pytest
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.conformance.scsi.bench import make_bench
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.mark.parametrize("byte_1", [0x04, 0x14, 0x07, 0x00, 0x10], ids=lambda byte: f"{byte:02X}h")
 async def test_default_self_test_and_empty_parameter_list_succeed(bench, byte_1):

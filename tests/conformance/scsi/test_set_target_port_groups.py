@@ -7,6 +7,8 @@ from target.scsi.unit.alua_transition import set_access_states
 from target.scsi.unit.lun_mask import LunMask
 from tests.conformance.scsi.target_ports import PORT_2_A, PORT_2_B, report, set_cdb, set_states, with_two_ports
 
+pytestmark = pytest.mark.sample("one case")
+
 SETTABLE = [state for state in AccessState if state <= AccessState.UNAVAILABLE]
 
 

@@ -16,6 +16,8 @@ from target.scsi.unit.lun_mask import LunMask
 from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import BLOCK, NEXUS_A, NEXUS_B, Bench
 
+pytestmark = pytest.mark.sample("one case")
+
 LUN = 1
 TEST_UNIT_READY = "00"
 REQUEST_SENSE = "03 00 0000 ff"

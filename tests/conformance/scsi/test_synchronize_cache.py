@@ -6,6 +6,8 @@ from storage_model.standards.scsi_cdb import OperationCode as Code
 from storage_model.standards.scsi_cdb import encode_block_cdb
 from tests.support.fake_disk import Call
 
+pytestmark = pytest.mark.sample("one case")
+
 CODES = [Code.SYNCHRONIZE_CACHE_10, Code.SYNCHRONIZE_CACHE_16]
 
 

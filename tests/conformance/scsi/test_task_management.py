@@ -7,6 +7,8 @@ import pytest
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction, TaskFunctionResponse
 from tests.conformance.scsi.bench import ABORTING_FUNCTIONS
 
+pytestmark = pytest.mark.sample("one case")
+
 WRITE = "2a 00 00000000 00 0001"
 READ = "28 00 00000000 00 0001"
 

@@ -5,6 +5,8 @@ import pytest
 from storage_model.standards.scsi_cdb import OperationCode as Code
 from storage_model.standards.scsi_cdb import encode_block_cdb
 
+pytestmark = pytest.mark.sample("one case")
+
 VERIFY = [Code.VERIFY_10, Code.VERIFY_12, Code.VERIFY_16]
 
 

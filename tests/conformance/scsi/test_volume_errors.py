@@ -8,6 +8,8 @@ from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure, NotReady, ReplicationRefused, SpaceExhausted
 from tests.support.fake_pair import FakePair
 
+pytestmark = pytest.mark.sample("one case")
+
 READ = "28 00 00000000 00 0001"
 WRITE = "2a 00 00000000 00 0001"
 

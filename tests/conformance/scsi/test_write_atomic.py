@@ -10,6 +10,8 @@ from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.volumes.memory_volume import MemoryVolume
 
+pytestmark = pytest.mark.sample("one case")
+
 READ = encode_block_cdb(Code.READ_16, 8, 4)
 
 

@@ -4,6 +4,8 @@ import pytest
 
 from tests.conformance.scsi.buffers import read_buffer, write_buffer
 
+pytestmark = pytest.mark.sample("one case")
+
 CAPACITY = 64 << 10
 
 

@@ -12,6 +12,8 @@ from storage_model.standards.scsi_cdb import OperationCode as Code
 from storage_model.standards.scsi_cdb import encode_block_cdb
 from storage_model.standards.scsi_task import ScsiStatus
 
+pytestmark = pytest.mark.sample("one case")
+
 WRITES = [
     Code.WRITE_6,
     Code.WRITE_10,

@@ -8,6 +8,8 @@ from target.catalog.tuning import Tuning
 from target.emulator.faults.write_cache import WriteCache
 from tests.conformance.scsi.bench import BLOCK, make_bench
 
+pytestmark = pytest.mark.sample("one case")
+
 OLD = b"o" * BLOCK
 NEW = b"n" * BLOCK
 WRITE = "2a 00 00000000 00 0001"

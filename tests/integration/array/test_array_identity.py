@@ -12,6 +12,8 @@ from target.testing.harness.waiting import wait_until
 from tests.support.array_process import ArrayProcess, identity, running_array
 from tests.support.cdbs import write_cdb
 
+pytestmark = pytest.mark.sample("none")
+
 ANY = ("--portal", "127.0.0.1:0")
 
 

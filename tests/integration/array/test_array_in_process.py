@@ -34,6 +34,8 @@ from tests.support.array_reload import reload_array, started_array
 from tests.support.cdbs import pr_out_cdb
 from tests.support.configuration import parse_config
 
+pytestmark = pytest.mark.sample("none")
+
 ARRAY = """
 [array]
 serial = "30095"
@@ -59,6 +61,7 @@ def config(directory: Path, *sections: str) -> ArrayConfig:
     return parse_config(ARRAY.format(directory) + "".join(sections), "array.toml")
 
 
+@pytest.mark.sample("all")
 async def test_without_a_state_directory_files_are_beside_the_configuration(tmp_path: Path) -> None:
     """The working directory may differ at the next start, and the array would then serve new, empty volumes."""
     text = '[array]\nportals = ["127.0.0.1:0"]\n' + VOLUME.format(0)

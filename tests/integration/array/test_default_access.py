@@ -19,6 +19,8 @@ from tests.support.management import manage
 from tests.support.other_user import OTHER_USER, connecting_as
 from tests.support.shims import shim
 
+pytestmark = pytest.mark.sample("none")
+
 EVERYBODY = "--access 'initiator=*'"
 MEMORY = section("[[volumes]]", name="scratch", size="1M", memory=True)
 FILE = section("[[volumes]]", name="db", size="1M", file="db.img")
@@ -35,6 +37,7 @@ async def list_readable(session, luns=(0, 1)):
     return [lun for lun in luns if (await session.execute(lun, read_cdb(0, 1), b"", 512)).status == 0]
 
 
+@pytest.mark.sample("one case")
 @pytest.mark.parametrize("command", [("serve",), ("config", "check"), ("run",)], ids=" ".join)
 def test_file_on_a_network_portal_is_refused_before_it_is_created(tmp_path, command):
     options = ["--portal", "0.0.0.0:0", "--volume", f"1M,file={tmp_path / 'db.img'}"]

@@ -28,6 +28,8 @@ from tests.support.broker import start_broker
 from tests.support.cdbs import pr_out_cdb, write_cdb
 from tests.support.configuration import parse_config
 
+pytestmark = pytest.mark.sample("none")
+
 ARRAY = """
 [array]
 serial = "30095"

@@ -13,6 +13,8 @@ from tests.support.array_process import HOST, ArrayProcess, reload_by_signal, ru
 from tests.support.array_reload import ARRAY, VOLUME
 from tests.support.management import manage
 
+pytestmark = pytest.mark.sample("none")
+
 NO_RULES = ARRAY + VOLUME.format(0, 1)
 HOST_RULE = f'[[access]]\ninitiator = "{HOST}"\n'
 NEW_RECORD = "secrets/.site.json.new"

@@ -10,6 +10,8 @@ import pytest
 from target.testing.harness.processes import ROOT
 from tests.support.array_process import ArrayProcess
 
+pytestmark = pytest.mark.sample("none")
+
 VOLUMES = 300
 
 

@@ -19,6 +19,8 @@ from tests.support.array_reload import ARRAY, VOLUME, Served
 from tests.support.cdbs import RESERVE_6, TEST_UNIT_READY, read_cdb, write_cdb
 from tests.support.management import reattach
 
+pytestmark = pytest.mark.sample("none")
+
 MIB = 1 << 20
 OTHER = VOLUME.format(1, 1).replace("v1", "other")
 DEVICE_IDENTIFICATION = build_command("INQUIRY", page_code=VpdPage.DEVICE_IDENTIFICATION, read=255).cdb
@@ -36,6 +38,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
         await session.logout()
 
 
+@pytest.mark.sample("all")
 async def test_volume_grows_when_its_configured_size_grows(served: Served, tmp_path: Path) -> None:
     assert await served.sense(0, READ_LAST_OF_2_MIB) == "5 2100"
     assert "configuration reloaded" in await served.reload(VOLUME.format(0, 2), VOLUME.format(1, 1))

@@ -16,6 +16,8 @@ from tests.support.operated_array import BLOCK
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload, write
 from tests.support.witness_process import WitnessProcess
 
+pytestmark = pytest.mark.sample("none")
+
 ACTIVE_ACTIVE = "active_active = true\n"
 
 

@@ -4,6 +4,8 @@ import re
 import socket
 from pathlib import Path
 
+import pytest
+
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from target.testing.harness.waiting import wait_until
@@ -12,6 +14,8 @@ from tests.support.hand_written_sites import SERIALS, HandWrittenSites
 from tests.support.link_certificates import Authority
 from tests.support.operated_array import BLOCK
 from tests.support.pair_reload import reload
+
+pytestmark = pytest.mark.sample("none")
 
 MISMATCH = "could not reconnect after an interruption"
 

@@ -19,6 +19,8 @@ from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 from tests.support.operated_array import BLOCK
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload, write
 
+pytestmark = pytest.mark.sample("none")
+
 SERIAL_NUMBER = build_command("INQUIRY", page_code=VpdPage.UNIT_SERIAL_NUMBER, read=255).cdb
 """INQUIRY for the Unit Serial Number VPD page, by which hosts identify the disk."""
 

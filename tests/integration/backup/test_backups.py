@@ -26,6 +26,8 @@ from tests.support.backups import (
 )
 from tests.support.managed_sites import ManagedSite
 
+pytestmark = pytest.mark.sample("none")
+
 
 @pytest.fixture
 async def installation(tmp_path: Path) -> AsyncIterator[SitesWithVault]:
@@ -40,6 +42,7 @@ async def wait_for_snapshots(site: ManagedSite, *names: str) -> None:
     await wait_until(has_them, within=SECONDS, what=f"the snapshots {names}")
 
 
+@pytest.mark.sample("all")
 async def test_only_changes_are_sent_and_each_point_is_restored_as_new_volumes(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     paris = installation.sites.paris

@@ -37,6 +37,8 @@ from tests.support.configuration import parse_config
 from tests.support.managed_sites import ManagedSite
 from tests.support.raw_initiator import RawInitiator
 
+pytestmark = pytest.mark.sample("none")
+
 type Refused = Callable[[Sequence[str], Sequence[str]], None]
 
 
@@ -73,6 +75,7 @@ async def capacity(session: IscsiSession, lun: int) -> tuple[int, int]:
 # Output
 
 
+@pytest.mark.sample("all")
 async def test_zero_configuration_prints_a_url_per_lun_and_ready(tmp_path: Path) -> None:
     async with running_array(tmp_path, *ANY, "--volume", "64MiB", "--volume", "1GiB,block=4096") as array:
         host, port = array.address
@@ -241,6 +244,7 @@ def test_privileged_port_is_a_user_error() -> None:
     assert_user_error_without_privileges(["--volume", "1MiB", "--portal", "127.0.0.1:1"], "127.0.0.1:1", "ermission")
 
 
+@pytest.mark.sample("all")
 @pytest.mark.parametrize(
     ("make", "name", "reason"),
     [
@@ -275,6 +279,7 @@ def test_state_directory_that_is_a_file_is_rejected(tmp_path: Path) -> None:
     assert_user_error([*ANY, "--volume", "1MiB", "--state-dir", str(state)], str(state), "not a directory")
 
 
+@pytest.mark.sample("all")
 def test_read_only_state_directory_is_rejected(tmp_path: Path) -> None:
     state = tmp_path / "state"
     state.mkdir(mode=0o555)

@@ -10,6 +10,8 @@ from target.cli.table import load_commands
 from target.command_framework.client import ConnectedCommand
 from tests.support.array_command import assert_refusal, run
 
+pytestmark = pytest.mark.sample("none")
+
 STATE_DIR_COMMANDS = ("site token", "config check")
 """The commands that work on the files of an existing array."""
 OTHER_COMMANDS = {

@@ -10,6 +10,8 @@ from target.cli.main import main
 from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import HandWrittenSites
 
+pytestmark = pytest.mark.sample("none")
+
 
 def snapshot(directory: Path) -> dict[Path, tuple[int, int]]:
     return {path: (path.stat().st_size, path.stat().st_mtime_ns) for path in directory.rglob("*")}

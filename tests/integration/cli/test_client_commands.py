@@ -26,6 +26,8 @@ from tests.support.cli import cli
 from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import HandWrittenSites
 
+pytestmark = pytest.mark.sample("none")
+
 
 async def changed(port: int, *arguments: str) -> str:
     """Run a pairvol command that must succeed, and return its output without the timing-dependent COPY or PAIR."""
@@ -49,6 +51,7 @@ async def watching(port: int, *arguments: str) -> AsyncIterator[AsyncIterator[st
     assert process.returncode == 130
 
 
+@pytest.mark.sample("all")
 async def test_dry_run_of_a_creation_names_the_volume_that_it_overwrites(tmp_path: Path) -> None:
     async with HandWrittenSites(tmp_path, [PairSpec("data0")]) as arrays:
         create = "cci", "paircreate", "data0", "--dry-run"

@@ -6,6 +6,8 @@ import pytest
 
 from target.assembly.config_source import ConfigSource
 
+pytestmark = pytest.mark.sample("none")
+
 
 def check(source):
     with source.preview() as (config, _):

@@ -10,6 +10,8 @@ import pytest
 from target.testing.harness.processes import READY_SECONDS, ROOT, free_port
 from target.testing.harness.waiting import wait_until
 
+pytestmark = pytest.mark.sample("none")
+
 PAIRVOL = sys.executable, "-m", "target"
 
 

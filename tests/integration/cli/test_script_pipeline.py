@@ -12,6 +12,8 @@ from target.cli.arguments import is_for_shell
 from target.cli.main import main
 from target.testing.harness.processes import ROOT
 
+pytestmark = pytest.mark.sample("none")
+
 
 def run_sh(script: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(["/bin/sh"], input=script, capture_output=True, text=True, timeout=30)

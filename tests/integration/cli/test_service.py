@@ -16,6 +16,8 @@ from target.cli.systemd import UNITS
 from tests.support.array_command import ANY, run
 from tests.support.array_process import running_array
 
+pytestmark = pytest.mark.sample("none")
+
 
 @pytest.mark.parametrize("program", ["serve", "shim"])
 async def test_service_notifies_systemd_and_logs_in_journal_format(program: str, tmp_path: Path) -> None:

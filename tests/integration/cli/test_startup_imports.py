@@ -9,6 +9,8 @@ import pytest
 
 from target.testing.harness.processes import ROOT
 
+pytestmark = pytest.mark.sample("none")
+
 NOT_FOR_SCRATCH_ARRAYS = """
     aiomqtt cryptography crc32c importlib.metadata target.ceph target.cli.check target.replication.failover
     target.replication.link.transport target.assembly.command_table target.replication.control.control

@@ -9,6 +9,8 @@ import pytest
 
 from pairvol.testing import start_array
 
+pytestmark = pytest.mark.sample("none")
+
 ACCESS = "--access=chap-user=suite,chap-secret-env=SECRET"
 LOG_IN = "import os, sys, pairvol.testing as t; t.Device(os.environ['ISCSI_URL'], chap=sys.argv[1:]).send('00' * 6)"
 

@@ -18,6 +18,8 @@ from pairvol.testing import Device
 from target.cli.main import main
 from target.testing.harness.waiting import wait_until
 
+pytestmark = pytest.mark.sample("none")
+
 PAIRVOL = str(Path(sys.executable).with_name("pairvol"))
 DEADLINE_SECONDS = 300.0
 MAX_EVENT_LINES = 40

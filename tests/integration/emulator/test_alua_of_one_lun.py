@@ -5,6 +5,8 @@ import pytest
 from pairvol.testing import ArrayFactory, Device, IscsiArray, UserError
 from storage_model.standards.scsi_target_port_groups import AccessState
 
+pytestmark = pytest.mark.sample("none")
+
 
 @pytest.fixture
 def array(iscsi_array_factory: ArrayFactory) -> IscsiArray:

@@ -22,6 +22,8 @@ from target.emulator.faults import write_cache
 from target.testing.harness.waiting import wait_until
 from tests.support.fault_commands import make_blocks, read_letters
 
+pytestmark = pytest.mark.sample("none")
+
 
 def cycle_power(array: IscsiArray, seed: int | None = None) -> None:
     array.power_cut(seed)

@@ -19,6 +19,8 @@ from pairvol.testing import (
 )
 from storage_model.standards.iscsi_stream import encode_pdu
 
+pytestmark = pytest.mark.sample("none")
+
 DATA = bytes(4096)
 SOLICITED = {"InitialR2T": True, "ImmediateData": False}
 

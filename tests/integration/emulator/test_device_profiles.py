@@ -26,6 +26,8 @@ from tests.support.configuration import load_configuration
 from tests.support.managed_sites import ManagedSites
 from tests.support.scsi_codecs import encode_copy_request
 
+pytestmark = pytest.mark.sample("none")
+
 INVALID_FIELD = "5/24/00"
 INVALID_OPCODE = "5/20/00"
 

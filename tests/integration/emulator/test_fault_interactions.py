@@ -14,6 +14,8 @@ from tests.support.array_reload import reload_array
 from tests.support.cdbs import read_cdb
 from tests.support.fault_commands import abort, read_letters
 
+pytestmark = pytest.mark.sample("none")
+
 
 def load(directory: Path, *volumes: str) -> ConfigSource:
     """Return a configuration with a state directory and these volumes, which are given as inline TOML tables."""

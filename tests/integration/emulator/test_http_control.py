@@ -13,6 +13,8 @@ from storage_model.options.address import Address
 from target.emulator.control.http_control import ArrayResources, serving_http_control
 from tests.support.fault_commands import read_letters
 
+pytestmark = pytest.mark.sample("none")
+
 
 @pytest.fixture
 def array(iscsi_array_factory: ArrayFactory) -> IscsiArray:
@@ -33,6 +35,7 @@ async def call(http: aiohttp.ClientSession, method: str, path: str, body: str = 
         return None if response.status == 204 else await response.json()
 
 
+@pytest.mark.sample("all")
 async def test_fault_is_active_when_the_request_returns(array: IscsiArray, http) -> None:
     first = array.device(0)
     second = array.device(1)

@@ -23,6 +23,8 @@ from target.testing.harness.waiting import wait_until
 from tests.support.array_command import run
 from tests.support.client_tools import patterned, run_tool
 
+pytestmark = pytest.mark.sample("none")
+
 BREAKS_MUST = "12 00 83 0200 00"
 BREAKS_SHOULD = "28 00 00000000 00 0002 00"
 CLIENT = """

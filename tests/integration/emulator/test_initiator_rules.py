@@ -18,6 +18,8 @@ from target.emulator.checks import observer
 from target.emulator.checks.rules import Rule
 from target.testing.harness.waiting import wait_until
 
+pytestmark = pytest.mark.sample("none")
+
 type Action = Callable[[IscsiArray, Device], object]
 SMALL_BURSTS = {"FirstBurstLength": 2048, "MaxBurstLength": 2048, "MaxRecvDataSegmentLength": 1024}
 MUTUAL_CHAP = "host", "secret-of-the-host", "array", "secret-of-the-array"

@@ -36,9 +36,12 @@ from tests.support.client_tools import run_tool
 from tests.support.fault_commands import read_letters
 from tests.support.raw_initiator import RUDE, RawInitiator
 
+pytestmark = pytest.mark.sample("none")
+
 CHAP = ("user", "secret123456")
 
 
+@pytest.mark.sample("one case")
 @pytest.mark.parametrize(("effect", "stored"), [("disconnect", b"a\0"), ("disconnect=after", b"ab")])
 def test_connection_is_reset_at_the_chosen_command(iscsi_array: IscsiArray, effect: str, stored: bytes) -> None:
     disk = iscsi_array.device()

@@ -14,6 +14,8 @@ from storage_model.standards.iscsi_pdu import LoginRequestPdu, Stage
 from storage_model.standards.iscsi_stream import encode_pdu
 from storage_model.standards.iscsi_text import format_text, parse_text
 
+pytestmark = pytest.mark.sample("none")
+
 HOST = "iqn.2026-11.org.example:host"
 CHAP = ("user", "secret123456")
 TIMEOUT_SECONDS = 30

@@ -4,6 +4,8 @@ import pytest
 
 from pairvol.testing import IscsiArray, ScsiStatus, UserError
 
+pytestmark = pytest.mark.sample("none")
+
 DATA = bytes(range(256)) * 4
 VENDOR_CDB = "e7 ff ff ff ff ff"
 

@@ -18,6 +18,8 @@ from storage_model.options.address import split_address
 from target.testing.harness.processes import ROOT, free_port
 from tests.support.array_command import ANY, assert_user_error, run
 
+pytestmark = pytest.mark.sample("none")
+
 USE_THE_ARRAY = """
 import os, sys, urllib.request
 from initiator_shim.device import Device
@@ -36,6 +38,7 @@ sys.exit(7)
 """
 
 
+@pytest.mark.sample("all")
 def test_command_gets_the_array_and_decides_the_exit_status(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     command = sys.executable, "-c", USE_THE_ARRAY, "--help", "--"

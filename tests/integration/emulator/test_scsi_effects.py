@@ -24,6 +24,8 @@ from target.scsi.commands.table import COMMAND_ROWS
 from target.scsi.unit.command_row import CommandRow, DataDirection
 from tests.support.fault_commands import abort, make_blocks, read_letters
 
+pytestmark = pytest.mark.sample("none")
+
 
 @pytest.fixture
 def disk(iscsi_array: IscsiArray) -> Device:
@@ -36,6 +38,7 @@ def shared() -> Iterator[tuple[IscsiArray, Device]]:
         yield array, array.device()
 
 
+@pytest.mark.sample("one case")
 @pytest.mark.parametrize("row", COMMAND_ROWS, ids=lambda row: str(COMMANDS[row.operation_code, row.service_action]))
 def test_every_command_row_can_be_failed(shared: tuple[IscsiArray, Device], row: CommandRow) -> None:
     array, device = shared

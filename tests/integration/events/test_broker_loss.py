@@ -14,6 +14,8 @@ from storage_model.process.mqtt_connection import MqttConnection
 from target.testing.harness.waiting import wait_until
 from tests.support.broker import start_broker
 
+pytestmark = pytest.mark.sample("none")
+
 
 async def publish_while_the_connection_ends(client: aiomqtt.Client) -> None:
     connection = client._client.socket()

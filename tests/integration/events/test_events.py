@@ -37,6 +37,8 @@ from tests.support.managed_sites import ManagedSite, ManagedSites
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, local_cli, manage
 from tests.support.operated_array import OPERATOR
 
+pytestmark = pytest.mark.sample("none")
+
 
 async def list_events(array: ArrayUnderTest, **arguments: Any) -> list[str]:
     return [f"{each['site']}: {each['text']}" for each in (await manage(array.state, "events", **arguments))["events"]]

@@ -13,6 +13,8 @@ from target.events.summary import summarize
 from target.testing.harness.waiting import wait_until
 from tests.support.managed_sites import ManagedSites
 
+pytestmark = pytest.mark.sample("none")
+
 
 async def list_lines(site):
     return summarize([Event.from_json(each) for each in (await site.manage("events"))["events"]])

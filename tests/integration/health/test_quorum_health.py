@@ -20,6 +20,8 @@ from tests.support.operated_array import BLOCK
 from tests.support.pages import page
 from tests.support.quorum_sites import QUORUM_LUN, QuorumSites, quorum_sites, send
 
+pytestmark = pytest.mark.sample("none")
+
 DATA_LUN = 1
 LOGS_LUN = 2
 LINUX_ISID = bytes.fromhex("00023d000001")

@@ -19,6 +19,8 @@ from pairvol.testing import (
     UserError,
 )
 
+pytestmark = pytest.mark.sample("none")
+
 BLOCK = b"x" * 512
 
 

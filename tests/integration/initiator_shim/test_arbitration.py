@@ -16,7 +16,10 @@ from tests.support.operated_array import BLOCK
 from tests.support.quorum_cluster import DATA, DEADLINE, QUORUM, cluster
 from tests.support.shims import GOOD, RESERVATION_CONFLICT
 
+pytestmark = pytest.mark.sample("none")
 
+
+@pytest.mark.sample("all")
 async def test_one_host_wins_each_race(tmp_path: Path) -> None:
     async with cluster(tmp_path) as c:
         for cdb in (RESERVE_6, RESERVE_10, RESERVE_6):

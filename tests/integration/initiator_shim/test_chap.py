@@ -19,7 +19,7 @@ from tests.support.chap_login import SECRET, TARGET_SECRET, TARGET_USER, USER
 from tests.support.client_tools import run
 from tests.support.shims import GOOD, ShimUnderTest, shim
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.sample("none")]
 
 HOST = "iqn.2026-11.org.example:host"
 ISID = bytes.fromhex("80cafe000007")
@@ -68,6 +68,7 @@ async def host_session(front: ShimUnderTest, chap: ChapCredentials | None, diges
 # Relayed logins
 
 
+@pytest.mark.sample("one case")
 @pytest.mark.parametrize("digests", [False, True])
 @pytest.mark.parametrize("chap", [ONE_WAY, CREDENTIALS], ids=["one way", "mutual"])
 async def test_chap_login_is_relayed(chap: ChapCredentials, digests: bool, front: ShimUnderTest) -> None:

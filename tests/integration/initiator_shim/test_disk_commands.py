@@ -36,6 +36,8 @@ from pairvol.testing import (
     VpdPage,
 )
 
+pytestmark = pytest.mark.sample("none")
+
 BLOCK = b"x" * 512
 EXCLUSIVE = ReservationType.EXCLUSIVE_ACCESS
 

@@ -5,11 +5,14 @@ import json
 from pathlib import Path
 
 import aiomqtt
+import pytest
 
 from initiator_shim.event_bus import ShimEventBus
 from storage_model.options.broker import Broker
 from tests.support.broker import start_broker
 from tests.support.shims import plain_array, shim
+
+pytestmark = pytest.mark.sample("none")
 
 PRESENCE = "pairvol/shim/node/presence"
 

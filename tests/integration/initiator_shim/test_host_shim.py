@@ -28,6 +28,8 @@ from tests.support.operated_array import BLOCK
 from tests.support.quorum_sites import QUORUM_LUN, QuorumSites, quorum_sites, send
 from tests.support.shims import GOOD, RESERVATION_CONFLICT
 
+pytestmark = pytest.mark.sample("none")
+
 NODE = "iqn.2026-11.org.example:node1"
 DATA_LUN = 1
 

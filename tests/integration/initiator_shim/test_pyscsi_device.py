@@ -22,6 +22,8 @@ from storage_model.standards.scsi_task import TaskFunction
 from tests.support.array_process import running_array
 from tests.support.shims import shim
 
+pytestmark = pytest.mark.sample("none")
+
 TARGET = "iqn.2026-11.org.pairvol:scripts"
 
 
@@ -66,6 +68,7 @@ def script(url: str) -> None:
             SCSI(other, 512).testunitready()
 
 
+@pytest.mark.sample("one case")
 @pytest.mark.parametrize("through_shim", [False, True], ids=["array", "shim"])
 async def test_a_script_runs_unchanged(tmp_path: Path, through_shim: bool) -> None:
     async with unit_url(tmp_path, through_shim) as url:

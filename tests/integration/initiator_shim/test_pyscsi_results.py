@@ -5,6 +5,8 @@ from pyscsi.pyscsi.scsi import SCSI
 
 from pairvol.testing import ArrayFactory, IscsiArray, MalformedReply, ModeField
 
+pytestmark = pytest.mark.sample("none")
+
 
 def test_all_luns_are_reported_by_number(iscsi_array_factory: ArrayFactory) -> None:
     luns = [*range(13), 300]  # more than fit pyscsi's 96 bytes

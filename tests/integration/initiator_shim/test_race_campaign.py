@@ -28,6 +28,8 @@ from tests.support.managed_sites import TIMEOUT_SECONDS
 from tests.support.operated_array import BLOCK
 from tests.support.quorum_sites import QUORUM_LUN, QuorumHost, QuorumSites, quorum_sites, send
 
+pytestmark = pytest.mark.sample("none")
+
 RACES = int(os.environ.get("PAIRVOL_RACES", "12"))
 CHALLENGES = int(os.environ.get("PAIRVOL_CHALLENGES", "3"))
 RENEWAL_SECONDS = 3.0

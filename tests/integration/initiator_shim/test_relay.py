@@ -23,6 +23,8 @@ from tests.support.raw_initiator import RawInitiator
 from tests.support.shims import GOOD, ShimUnderTest, plain_array, shim
 from tests.support.shims import PLAIN_TARGET as TARGET
 
+pytestmark = pytest.mark.sample("none")
+
 
 @asynccontextmanager
 async def plain_shim(directory: Path) -> AsyncIterator[ShimUnderTest]:
@@ -30,6 +32,7 @@ async def plain_shim(directory: Path) -> AsyncIterator[ShimUnderTest]:
         yield running
 
 
+@pytest.mark.sample("all")
 async def test_discovery_returns_the_shims_address(tmp_path: Path) -> None:
     async with plain_shim(tmp_path) as running:
         assert running.urls == [f"iscsi://127.0.0.1:{running.port}/{TARGET}/{lun}" for lun in (0, 1)]

@@ -10,6 +10,8 @@ import socket
 import struct
 from pathlib import Path
 
+import pytest
+
 from storage_model.standards.iscsi_pdu import (
     RESERVED_TAG,
     DataOutPdu,
@@ -24,6 +26,8 @@ from target.testing.harness.waiting import wait_until
 from tests.support.array_process import ArrayProcess, running_array
 from tests.support.cdbs import read_cdb, write_cdb
 from tests.support.raw_initiator import RawInitiator
+
+pytestmark = pytest.mark.sample("none")
 
 BLOCK = 512
 BLOCKS_PER_WRITE = 1024  # 512 KiB: needs an R2T and a worker thread

@@ -8,6 +8,8 @@ import pytest
 
 from target.testing.harness.processes import ROOT
 
+pytestmark = pytest.mark.suite("campaigns")
+
 SECONDS = 900.0
 """Timeout of one run, which takes two to three minutes on two idle cores."""
 

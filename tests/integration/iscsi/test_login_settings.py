@@ -16,6 +16,8 @@ from tests.support import fast_path_session
 from tests.support.client_tools import run_tool
 from tests.support.iscsi_driver import TARGET
 
+pytestmark = pytest.mark.sample("none")
+
 SMALL_PDUS = "HeaderDigest=CRC32C MaxBurstLength=4096 MaxRecvDataSegmentLength=1024"
 
 
@@ -25,6 +27,7 @@ def start(keys: str) -> closing[IscsiArray]:
     return closing(IscsiArray(ConfigSource.from_options(options)))
 
 
+@pytest.mark.sample("all")
 async def test_initiator_gets_the_configured_values_and_identity() -> None:
     with start(f"{SMALL_PDUS} DataDigest=CRC32C") as array:
         host, port = array.url.split("/")[2].split(":")

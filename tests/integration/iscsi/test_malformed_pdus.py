@@ -43,7 +43,7 @@ from tests.support.array_process import ArrayProcess, running_array
 from tests.support.cdbs import read_cdb, write_cdb
 from tests.support.raw_initiator import RUDE, RawInitiator
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.sample("none")]
 
 LUN = lun_to_bytes(0)
 TEST_UNIT_READY = ScsiCommandPdu(lun=LUN, cdb=bytes(16))
@@ -205,6 +205,7 @@ LOGINS: dict[str, tuple[Prelude, LoginStatus | None, str]] = {
 }  # fmt: skip
 
 
+@pytest.mark.sample("one case")
 @pytest.mark.parametrize("case", LOGINS)
 async def test_malformed_login_is_rejected(case: str, array: ArrayProcess, client: RawInitiator) -> None:
     make, status, reason = LOGINS[case]

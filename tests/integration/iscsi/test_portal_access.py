@@ -32,6 +32,8 @@ from tests.support.chap_login import counting_bytes
 from tests.support.iscsi_driver import IQN, TARGET
 from tests.support.raw_initiator import RawInitiator
 
+pytestmark = pytest.mark.sample("none")
+
 MASKED = "iqn.2026-11.org.example:masked"
 ALL = "iqn.2026-11.org.example:all"
 RULES = (AccessRule(MASKED, mask=LunMask(frozenset({1}))), AccessRule(ALL))
@@ -90,6 +92,7 @@ async def manage(initiator: RawInitiator, function: int, lun: int = 0) -> TaskFu
     return TaskFunctionResponse((await initiator.expect(TaskManagementResponsePdu)).response)
 
 
+@pytest.mark.sample("all")
 async def test_lun_mask_of_the_rule_applies_to_the_session(log_in: LogIn) -> None:
     masked = await log_in(MASKED)
     other = await log_in(ALL)

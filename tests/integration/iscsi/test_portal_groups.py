@@ -4,6 +4,8 @@ import re
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from initiator_shim.initiator.transport import IscsiSession, discover
 from initiator_shim.named_commands import build_command
 from storage_model.standards.scsi_pages import Association, DesignatorType, VpdPage, decode_designators
@@ -15,6 +17,8 @@ from storage_model.standards.scsi_target_port_groups import (
 from tests.support.array_process import HOST, ArrayProcess, running_array
 from tests.support.cdbs import RESERVE_6, TEST_UNIT_READY, read_cdb
 from tests.support.client_tools import run_tool
+
+pytestmark = pytest.mark.sample("none")
 
 type RequireTool = Callable[[str], str]
 ARGUMENTS = ("--portal", "127.0.0.1:0", "--portal", "127.0.0.1:0,5", "--volume", "1MiB", "--volume", "2MiB")

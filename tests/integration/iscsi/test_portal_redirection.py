@@ -19,6 +19,8 @@ from tests.support.client_tools import run_tool
 from tests.support.raw_initiator import RawInitiator
 from tests.support.shims import shim
 
+pytestmark = pytest.mark.sample("none")
+
 type RequireTool = Callable[[str], str]
 IQN = "iqn.2026-11.org.example:both"
 CONFIG = f'[array]\niqn = "{IQN}"\nportals = ["127.0.0.1:0"]\n[[volumes]]\nname = "v"\nsize = "4MiB"\n'

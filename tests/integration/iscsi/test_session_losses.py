@@ -2,7 +2,11 @@
 
 from pathlib import Path
 
+import pytest
+
 from pairvol.testing import ArrayFactory, Device
+
+pytestmark = pytest.mark.sample("none")
 
 HOST = "iqn.2026-11.org.example:clone"
 ISID = bytes.fromhex("00023d000001")

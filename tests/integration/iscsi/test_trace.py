@@ -20,6 +20,8 @@ from target.iscsi.trace_output import Trace
 from tests.support.array_command import ANY, assert_user_error
 from tests.support.array_process import HOST, running_array
 
+pytestmark = pytest.mark.sample("none")
+
 
 async def test_cdb_trace_logs_one_line_per_command(tmp_path: Path) -> None:
     """The trace includes reads and writes that would otherwise take the fast path."""

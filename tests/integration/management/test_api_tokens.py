@@ -23,6 +23,8 @@ from target.testing.harness.waiting import wait_until
 from tests.support.api import connect_api, enable_api
 from tests.support.managed_sites import ManagedSite, ManagedSites, run_module
 
+pytestmark = pytest.mark.sample("none")
+
 HOST = "iqn.2026-11.org.example:node"
 
 

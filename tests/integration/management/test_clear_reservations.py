@@ -6,6 +6,8 @@ import pytest
 
 from pairvol.testing import ReservationType, ScsiStatus
 
+pytestmark = pytest.mark.sample("none")
+
 SHARED = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
 CLEAR = "volume", "unreserve"
 

@@ -16,6 +16,8 @@ from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSites
 from tests.support.management import local_cli
 from tests.support.quorum_sites import QUORUM_LUN, QuorumSites
 
+pytestmark = pytest.mark.sample("none")
+
 DATA_LUN = 1
 BLOCK_BYTES = 512
 ROUND_SECONDS = 0.05

@@ -19,6 +19,8 @@ from target.testing.harness.processes import free_port, running
 from tests.support.managed_sites import ManagedSite
 from tests.support.management import local_cli, manage
 
+pytestmark = pytest.mark.sample("none")
+
 CONFIG = """
 [array]
 site = "berlin"

@@ -11,6 +11,8 @@ from target.testing.harness.waiting import wait_until
 from tests.support.backups import SECONDS, SIZE_BYTES, read_all, scribble
 from tests.support.managed_sites import ManagedSite
 
+pytestmark = pytest.mark.sample("none")
+
 SETTING = '[array]\ncopy_priority = "{}"\n'
 
 

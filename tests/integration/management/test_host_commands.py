@@ -24,6 +24,8 @@ from tests.support.client_tools import run_tool
 from tests.support.managed_sites import ManagedSite, ManagedSites
 from tests.support.terminal import run_on_terminal
 
+pytestmark = pytest.mark.sample("none")
+
 NODE = "iqn.1993-08.org.debian:node1"
 OTHER = "iqn.1993-08.org.debian:node2"
 
@@ -57,6 +59,7 @@ async def list_hosts(array: ManagedSite, key: str) -> list[dict[str, Any]]:
     return [{host["name"]: host[key] for host in site["hosts"]} for site in sites]
 
 
+@pytest.mark.sample("all")
 async def test_life_cycle_of_a_host(sites: ManagedSites) -> None:
     berlin = sites.berlin
     paris = sites.paris

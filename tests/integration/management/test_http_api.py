@@ -19,6 +19,8 @@ from target.testing.harness.waiting import wait_until
 from tests.support.managed_sites import ManagedSites
 from tests.support.management import local_cli, manage
 
+pytestmark = pytest.mark.sample("none")
+
 
 @pytest.fixture
 async def state(tmp_path: Path) -> AsyncIterator[Path]:
@@ -43,6 +45,7 @@ async def send(state: Path, request: str, body: bytes = b"", **headers: str) -> 
         return status, json.loads((await http.read_body(1 << 20)).splitlines()[-1])
 
 
+@pytest.mark.sample("all")
 async def test_errors_have_a_code_and_a_status(state: Path) -> None:
     for request, body, expected in (
         ("POST /v1/volume/shrink", b"", (404, "not_found")),

@@ -15,6 +15,8 @@ from target.management.execution.context import Context
 from target.volumes.store_access import StoreUnresponsive
 from tests.support.snapshot_array import OLD, SIZE_BYTES, running
 
+pytestmark = pytest.mark.sample("none")
+
 
 @pytest.mark.parametrize(
     "search",

@@ -24,6 +24,8 @@ from target.testing.harness.waiting import wait_until
 from tests.support import slow_contact_array
 from tests.support.managed_sites import ManagedSite, ManagedSites
 
+pytestmark = pytest.mark.sample("none")
+
 WITNESS = "http://127.0.0.1:1"
 
 
@@ -41,6 +43,7 @@ def expire_tokens(site: ManagedSite) -> None:
     directory.save_joins(replace(record, issued=[replace(each, expires_at=0) for each in record.issued]))
 
 
+@pytest.mark.sample("all")
 async def test_token_works_once_and_only_for_its_issuer(sites: ManagedSites, tmp_path: Path) -> None:
     berlin = sites.berlin
     paris = sites.paris

@@ -29,6 +29,8 @@ from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSit
 from tests.support.operated_array import BLOCK
 from tests.support.witness_process import WitnessProcess
 
+pytestmark = pytest.mark.sample("none")
+
 ALL_CRASH_POINTS = bool(os.environ.get("PAIRVOL_ALL_CRASH_POINTS"))
 
 

@@ -19,6 +19,8 @@ from target.state.site_files import SiteFiles
 from tests.support.managed_sites import ManagedSite
 from tests.support.name_server import NAME, serve_name
 
+pytestmark = pytest.mark.sample("none")
+
 PROBLEM = f"resolves {NAME} only to the loopback address 127.0.1.1"
 
 

@@ -25,6 +25,8 @@ from target.management.services.command_service import ManagementService
 from target.replication.link.rpc import MAX_RUNNING_CALLS, RpcConnection, reject_call
 from target.replication.link.transport import LinkTransport
 
+pytestmark = pytest.mark.sample("none")
+
 
 @dataclass
 class Bench:

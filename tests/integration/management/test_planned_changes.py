@@ -15,6 +15,8 @@ from tests.support.managed_sites import ManagedSite, ManagedSites
 from tests.support.operated_array import BLOCK, until_protected
 from tests.support.pair_reservations import equal_tables
 
+pytestmark = pytest.mark.sample("none")
+
 _REGISTER_KEY_7 = pr_out_cdb(PrOutAction.REGISTER), bytes(8) + (7).to_bytes(8) + bytes(8)
 _QUEUE_DEPTH = 2
 

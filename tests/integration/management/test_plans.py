@@ -21,6 +21,8 @@ from target.assembly.running_array import create_management
 from target.cli.table import load_commands
 from target.management.execution.context import CommandHandler, Context, handles, step
 
+pytestmark = pytest.mark.sample("none")
+
 CHANGING = sorted(name for name, command in COMMANDS.items() if not command.is_read_only)
 LOSSY = Plan(("erase db",), (Loss(LossKind.DATA, "db", "the data of db is erased"),))
 

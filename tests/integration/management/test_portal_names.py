@@ -3,10 +3,14 @@
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from storage_model.options.address import Address
 from storage_model.options.token import ShimToken
 from target.testing.harness.processes import free_port, running
 from tests.support.managed_sites import ManagedSite, ManagedSites
+
+pytestmark = pytest.mark.sample("none")
 
 HOST = "iqn.2026-11.org.example:node2"
 

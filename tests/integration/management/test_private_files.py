@@ -13,6 +13,8 @@ from tests.support.array_process import running_array
 from tests.support.management import local_cli
 from tests.support.other_user import OTHER_USER
 
+pytestmark = pytest.mark.sample("none")
+
 
 def create(path, mode=0o644, size=1 << 20):
     path.write_bytes(bytes(size))

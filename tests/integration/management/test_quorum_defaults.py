@@ -11,6 +11,8 @@ from target.testing.harness.processes import running
 from tests.support.managed_sites import ManagedSite, ManagedSites
 from tests.support.management import local_cli
 
+pytestmark = pytest.mark.sample("none")
+
 
 async def run_volume_command(site: ManagedSite, line: str) -> tuple[str, str]:
     """Return the volume's mode, and the failover setting that its pair has committed."""

@@ -5,9 +5,13 @@ import json
 from contextlib import closing, suppress
 from pathlib import Path
 
+import pytest
+
 from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.processes import ProcessResult
 from tests.support.managed_sites import run_module
+
+pytestmark = pytest.mark.sample("none")
 
 OPTIONS = "--portal", "127.0.0.1:0", "--volume", "1MiB"
 

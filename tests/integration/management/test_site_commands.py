@@ -10,6 +10,8 @@ import pytest
 from target.testing.harness.processes import free_port
 from tests.support.managed_sites import ManagedSite, ManagedSites
 
+pytestmark = pytest.mark.sample("none")
+
 
 @pytest.fixture
 async def sites(tmp_path: Path) -> AsyncIterator[ManagedSites]:

@@ -19,6 +19,8 @@ from target.snapshots.file_store import SideFileDirectory
 from target.snapshots.side_file import SideFile
 from tests.support.snapshot_array import running
 
+pytestmark = pytest.mark.sample("none")
+
 MIB = 1 << 20
 DATA = os.urandom(6 * MIB)
 VOLUME = '[[volumes]]\nname = "db"\nlun = 0\nldev = 1\nfile = "db.img"\nsize = "8MiB"\n'

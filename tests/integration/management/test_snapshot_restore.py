@@ -45,6 +45,8 @@ from target.volumes.store_access import StoreUnresponsive
 from tests.support.health import mask_advice_id
 from tests.support.snapshot_array import FILE, NEW, OLD, OTHER, make_config, running, snapshot_and_overwrite
 
+pytestmark = pytest.mark.sample("none")
+
 LBAS = (0, 4096)
 REGION_BYTES = 65536
 

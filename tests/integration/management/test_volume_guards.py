@@ -33,6 +33,8 @@ from target.volumes.file_volume import FileVolume
 from target.volumes.store_access import access_store
 from tests.support.hung_mount import hung
 
+pytestmark = pytest.mark.sample("none")
+
 MIB = 1 << 20
 HOST = "iqn.2026-11.org.example:node1"
 CONFIG = '[array]\nportals = ["127.0.0.1:0"]\nstate_dir = "{state}"\n[[volumes]]\nname = "old"\nsize = "1MiB"\n'

@@ -20,6 +20,8 @@ from tests.support.managed_sites import ManagedSite, ManagedSites
 from tests.support.operated_array import BLOCK, sense_of
 from tests.support.pair_reservations import equal_tables, read_wwid, register_and_reserve
 
+pytestmark = pytest.mark.sample("none")
+
 RECORD = b"precious".ljust(BLOCK, b".")
 
 

@@ -18,6 +18,8 @@ from target.state.site_files import SiteFiles
 from tests.support.managed_sites import ManagedSite, ManagedSites
 from tests.support.operated_array import BLOCK
 
+pytestmark = pytest.mark.sample("none")
+
 DATA = b"d" * BLOCK
 MIB = 1 << 20
 

@@ -10,6 +10,8 @@ from storage_model.options.token import WitnessToken
 from target.management.setup.witness_access import resolve_token
 from target.testing.harness.processes import free_port
 
+pytestmark = pytest.mark.sample("none")
+
 
 async def resolve(port: int) -> None:
     await asyncio.to_thread(resolve_token, WitnessToken(Address("127.0.0.1", port), b"", b""))

@@ -23,6 +23,8 @@ from tests.support.idle_clients import idle_http_clients
 from tests.support.managed_sites import ManagedSite, ManagedSites
 from tests.support.witness_process import SecureWitnessProcess, WitnessProcess
 
+pytestmark = pytest.mark.sample("none")
+
 DEADLINE = 60.0
 PAIRVOL = sys.executable, "-m", "target"
 

@@ -15,6 +15,8 @@ from tests.support.cdbs import TEST_UNIT_READY
 from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 from tests.support.operated_array import sense_of
 
+pytestmark = pytest.mark.sample("none")
+
 REPORT = build_command("REPORT TARGET PORT GROUPS", read=4096).cdb
 WRITE_PROTECTED = (7, 0x2700)
 PORT_IN_STANDBY = (2, 0x040B)

@@ -27,6 +27,8 @@ from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 from tests.support.operated_array import BLOCK
 
+pytestmark = pytest.mark.sample("none")
+
 WORKERS = 8
 BLOCKS_EACH = 512
 RECORD = struct.Struct("!8sQQ")

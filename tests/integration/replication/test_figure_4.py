@@ -18,6 +18,8 @@ from target.emulator.faults.proxy import CutMode
 from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import SERIALS, ArrayUnderTest, HandWrittenSites
 
+pytestmark = pytest.mark.sample("none")
+
 RESYNC = PairOut.RESYNC
 SWAP = PairOut.SWAP_RESYNC
 NORMAL = None

@@ -26,6 +26,8 @@ from target.testing.harness.waiting import wait_until
 from tests.support.cdbs import pr_out_cdb, write_cdb
 from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 
+pytestmark = pytest.mark.sample("none")
+
 TARGET = "iqn.2003-01.org.example:shop"
 HOSTS = {"berlin": "iqn.2026-11.org.example:node1", "paris": "iqn.2026-11.org.example:node2"}
 ALL_TG_PT = 0x04

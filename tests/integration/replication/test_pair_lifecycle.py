@@ -13,6 +13,8 @@ from tests.support.config_sections import PairSpec
 from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.operated_array import BLOCK, sense_of
 
+pytestmark = pytest.mark.sample("none")
+
 IN_TRANSITION = (0x2, 0x040A)
 WRITE_PROTECTED = (0x7, 0x2700)
 
@@ -21,6 +23,7 @@ def block(text: str) -> bytes:
     return text.encode().ljust(BLOCK, b".")
 
 
+@pytest.mark.sample("all")
 async def test_writes_before_and_after_creation_reach_the_s_vol(arrays: HandWrittenSites) -> None:
     await arrays.a.write(0, 3, block("before"))
     await arrays.create()

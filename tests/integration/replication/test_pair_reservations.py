@@ -24,6 +24,8 @@ from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 from tests.support.operated_array import BLOCK
 from tests.support.pair_reservations import CHECK, CONFLICT, GOOD, equal_tables, full_status
 
+pytestmark = pytest.mark.sample("none")
+
 
 @dataclass
 class Host:

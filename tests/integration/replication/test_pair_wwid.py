@@ -19,6 +19,8 @@ from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 from tests.support.management import manage
 from tests.support.operated_array import OPERATOR, sense_of
 
+pytestmark = pytest.mark.sample("none")
+
 HOST = "iqn.2026-11.org.example:host"
 NOT_SUPPORTED = (0x5, 0x2500)
 DATA = bytes(512)

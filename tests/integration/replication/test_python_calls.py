@@ -28,6 +28,8 @@ from target.testing import array, sites
 from tests.support.cdbs import SYNCHRONIZE_CACHE, read_cdb, write_cdb
 from tests.support.raw_initiator import RawInitiator
 
+pytestmark = pytest.mark.sample("none")
+
 DEPTH = 32
 SAMPLES = 60
 _BLOCKS = 8

@@ -20,6 +20,8 @@ from tests.support.config_sections import PairSpec, section
 from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 from tests.support.operated_array import BLOCK, sense_of
 
+pytestmark = pytest.mark.sample("none")
+
 ISID = bytes.fromhex("00023d0000aa")
 CONFLICT = ScsiStatus.RESERVATION_CONFLICT
 
@@ -77,6 +79,7 @@ async def until_no_owner(array: ArrayUnderTest) -> PairStatus:
     return status
 
 
+@pytest.mark.sample("all")
 async def test_only_the_owner_writes_at_both_arrays(tmp_path: Path) -> None:
     async with armed_quorum(tmp_path) as (arrays, host_a, host_b):
         await host_b.claim()

@@ -21,6 +21,8 @@ from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 from tests.support.management import manage
 from tests.support.operated_array import BLOCK, sense_of
 
+pytestmark = pytest.mark.sample("none")
+
 OLD = b"O" * BLOCK
 NEW = b"N" * BLOCK
 MANUAL_INTERVENTION_REQUIRED = (0x2, 0x0403)

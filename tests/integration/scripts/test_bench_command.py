@@ -29,6 +29,8 @@ from target.testing.harness.processes import READY_SECONDS, ROOT, ChildProcess, 
 from target.testing.harness.waiting import wait_until
 from tests.support.recording_relay import RecordingRelay
 
+pytestmark = pytest.mark.sample("none")
+
 SHORT = "--rounds=1", "--seconds=0.1"
 ROW = Row(Run(Volume.UNREPLICATED, Load()), Run(Volume.TGT, Load()), limit=1)
 
@@ -62,6 +64,7 @@ def processes_in(directory: Path) -> list[str]:
     return found
 
 
+@pytest.mark.suite("tools")
 def test_rows_are_measured_in_a_directory_too_long_for_a_socket(tools: None, tmp_path: Path) -> None:
     directory = tmp_path / ("long" * 30)
     results = tmp_path / "results.json"
@@ -76,6 +79,7 @@ def test_rows_are_measured_in_a_directory_too_long_for_a_socket(tools: None, tmp
     assert processes_in(directory) == [] and list(directory.iterdir()) == []
 
 
+@pytest.mark.suite("tools")
 def test_other_build_runs_without_the_modules_of_this_checkout(tools: None, tmp_path: Path) -> None:
     array = tmp_path / "pairvol"
     results = tmp_path / "results.json"
@@ -90,6 +94,7 @@ def test_other_build_runs_without_the_modules_of_this_checkout(tools: None, tmp_
     assert (tmp_path / "path").read_text() == "[]\n"
 
 
+@pytest.mark.suite("tools")
 async def test_qemu_writes_both_files(require_tool: Callable[[str], str], tools: None, tmp_path: Path) -> None:
     require_tool("qemu-nbd")
     programs = await Programs.build(tmp_path, needs_qemu=True)
@@ -104,6 +109,7 @@ async def test_qemu_writes_both_files(require_tool: Callable[[str], str], tools:
     assert [block for block in range(256) if any(primary[block * 4 * KIB : (block + 1) * 4 * KIB])] == list(range(40))
 
 
+@pytest.mark.suite("tools")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "count"),
@@ -124,6 +130,7 @@ def test_scale_experiment_reports_its_figures(
     assert processes_in(directory) == [] and list(directory.iterdir()) == []
 
 
+@pytest.mark.suite("tools")
 @pytest.mark.slow
 def test_background_experiments_trace_a_failover_and_distant_copies(tools: None, tmp_path: Path) -> None:
     directory = tmp_path / "volumes"
@@ -139,6 +146,7 @@ def test_background_experiments_trace_a_failover_and_distant_copies(tools: None,
     assert processes_in(directory) == [] and list(directory.iterdir()) == []
 
 
+@pytest.mark.suite("tools")
 def test_publishing_the_background_part_keeps_the_other_results(
     tools: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -158,6 +166,7 @@ def test_publishing_the_background_part_keeps_the_other_results(
     assert after.background_origin.commit
 
 
+@pytest.mark.suite("tools")
 @pytest.mark.parametrize(("ratios", "status"), [([1.0], 0), ([0.9, 0.9, 0.9, 1.0], 0), ([0.9, 0.9, 0.9, 0.9], 1)])
 def test_check_fails_only_if_every_attempt_misses_the_limit(
     tools: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, ratios: list[float], status: int
@@ -173,6 +182,7 @@ def test_check_fails_only_if_every_attempt_misses_the_limit(
     assert remaining == []
 
 
+@pytest.mark.suite("tools")
 async def test_sigterm_stops_the_servers_and_removes_the_volumes(tools: None, tmp_path: Path) -> None:
     directory = tmp_path / "volumes"
     directory.mkdir()
@@ -206,6 +216,7 @@ def test_invalid_argument_is_rejected(argument: str, message: str, capsys: pytes
     assert message in capsys.readouterr().err
 
 
+@pytest.mark.suite("tools")
 async def test_load_writes_only_its_span_and_count(programs: Programs, url: str, tmp_path: Path) -> None:
     def written_blocks() -> list[int]:
         data = (tmp_path / "data.img").read_bytes()
@@ -219,17 +230,20 @@ async def test_load_writes_only_its_span_and_count(programs: Programs, url: str,
     assert 128 < max(written_blocks()) < 256
 
 
+@pytest.mark.suite("tools")
 async def test_failed_command_fails_the_run(programs: Programs, url: str) -> None:
     with pytest.raises(ProcessFailed, match="a command failed"):
         await programs.sweep(url, 5 * MIB, is_write=False)
 
 
+@pytest.mark.suite("tools")
 async def test_failed_command_fails_a_traced_run(programs: Programs, url: str) -> None:
     beyond_the_end = Load(length=MIB, span=64 * MIB, is_sequential=True)
     with pytest.raises(ProcessFailed, match="a command failed"):
         await programs.run_during(url, beyond_the_end, lambda: asyncio.sleep(0))
 
 
+@pytest.mark.suite("tools")
 async def test_relay_delivers_a_long_stream_unchanged(programs: Programs) -> None:
     data = os.urandom(8 * MIB)
     received = asyncio.Queue[bytes]()
@@ -246,11 +260,13 @@ async def test_relay_delivers_a_long_stream_unchanged(programs: Programs) -> Non
             assert await received.get() == data
 
 
+@pytest.mark.suite("tools")
 async def test_resync_sends_little_more_than_the_overwritten_regions(programs: Programs, tmp_path: Path) -> None:
     figures = await initial_copy(Setup(THIS_BUILD, tmp_path, programs, size=1 / 32, seconds=1))
     assert 0.5 < figures["bytes sent by that resync per byte written"].value <= 1.2  # a region may be hit twice
 
 
+@pytest.mark.suite("tools")
 async def test_recording_of_a_replay_equals_the_trace(programs: Programs, url: str) -> None:
     trace = [
         Command(Operation.WRITE, 16, 32),
@@ -267,6 +283,7 @@ async def test_recording_of_a_replay_equals_the_trace(programs: Programs, url: s
     assert relay.commands == trace
 
 
+@pytest.mark.suite("tools")
 async def test_fill_writes_each_addressed_mib(programs: Programs, url: str, tmp_path: Path) -> None:
     across_two_mib = Command(Operation.WRITE, 2 * MIB // BLOCK_BYTES - 1, 2)
     await programs.replay(url, build_fill([across_two_mib, Command(Operation.FLUSH)]))
@@ -276,6 +293,7 @@ async def test_fill_writes_each_addressed_mib(programs: Programs, url: str, tmp_
     )
 
 
+@pytest.mark.suite("tools")
 @pytest.mark.slow
 def test_workloads_have_a_slow_link_and_slow_disks_and_win_the_quorum_disk(tools: None, tmp_path: Path) -> None:
     directory = tmp_path / "volumes"

@@ -10,6 +10,8 @@ from scripts.packaging import release
 from storage_model.process.version import IS_RELEASED, RELEASE
 from target.testing.harness.processes import ROOT
 
+pytestmark = pytest.mark.sample("none")
+
 DATED = f"## [{RELEASE}] - 2030-01-02\n"
 FREEZE = "tests/upgrade/freeze.py"
 READY = {"CHANGELOG.md": f"# Changelog\n\n{DATED}", FREEZE: "", "tests/__init__.py": "", ".gitignore": "__pycache__"}

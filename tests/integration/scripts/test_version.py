@@ -17,7 +17,7 @@ from storage_model.process.version import COMMIT_FILE, RELEASE
 from target.testing.harness.processes import ROOT
 from tests.system.debian_root import NOT_SOURCE
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.suite("upgrade")]
 
 
 def run(directory: Path, *command: str | Path) -> str:

@@ -16,7 +16,7 @@ from scripts.packaging.release import PACKAGE_VARIABLE
 from storage_model.process.version import VERSION
 from target.testing.harness.processes import ROOT
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.suite("package")]
 
 PACKAGE = Path(os.environ.get(PACKAGE_VARIABLE, ROOT))
 """The wheel, source archive or checkout to install."""

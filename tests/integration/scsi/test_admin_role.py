@@ -23,6 +23,8 @@ from target.volumes.memory_volume import MemoryVolume
 from tests.support.fake_pair import RecordingPair
 from tests.support.iscsi_driver import IQN, TARGET
 
+pytestmark = pytest.mark.sample("none")
+
 QUORUM = 0
 DATA = 1
 ISID = bytes.fromhex("800000000001")

@@ -24,6 +24,8 @@ from tests.support.cdbs import TEST_UNIT_READY, pr_in_cdb, pr_out_cdb, read_cdb,
 from tests.support.client_tools import SUITES, run_suite
 from tests.support.raw_initiator import RawInitiator
 
+pytestmark = pytest.mark.sample("none")
+
 OTHER = "iqn.2026-11.org.example:other"
 OTHER_ISID = bytes.fromhex("00023d0000aa")
 BLOCK = 512
@@ -79,6 +81,7 @@ async def write(session: IscsiSession, data: bytes = b"w" * BLOCK) -> int:
     return int((await session.execute(0, write_cdb(0), data)).status)
 
 
+@pytest.mark.sample("one case")
 @pytest.mark.parametrize("aptpl", [True, False])
 async def test_reservation_survives_sigkill_with_and_without_aptpl(tmp_path: Path, aptpl: bool) -> None:
     """The restarted array must enforce the reservation from its first command."""

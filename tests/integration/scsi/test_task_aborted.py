@@ -4,6 +4,8 @@ import pytest
 
 from pairvol.testing import ModeField, ReservationType, ScsiStatus, TaskFunction
 
+pytestmark = pytest.mark.sample("none")
+
 SHARED = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
 DATA = b"x" * 512
 ABORTS = {

@@ -37,6 +37,8 @@ from tests.support.snapshot_array import (
     snapshot_and_overwrite,
 )
 
+pytestmark = pytest.mark.sample("none")
+
 APP = "iqn.2026-11.org.example:app"
 BACKUP = "iqn.2026-11.org.example:backup"
 NO_SUCH_LUN = "5/25/00"

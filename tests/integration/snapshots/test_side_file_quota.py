@@ -19,6 +19,8 @@ from target.snapshots.side_file import SideFile, side_file_bytes
 from target.volumes.memory_volume import MemoryVolume
 from tests.support.snapshot_storage import FakeCatalog, Power, block, make_bench
 
+pytestmark = pytest.mark.sample("none")
+
 OLD = b"x" * 32 * REGION_BYTES
 OVER_QUOTA = patch.object(os, "fdatasync", side_effect=OSError(errno.EDQUOT, "Disk quota exceeded"))
 

@@ -47,6 +47,8 @@ from tests.support.snapshot_array import (
     snapshot_and_overwrite,
 )
 
+pytestmark = pytest.mark.sample("none")
+
 NEXUS = ITNexus("iqn.2026-11.org.example:a", b"\x80\0\0\0\0\x01")
 PAIR = """
 [remote_copy]
@@ -80,6 +82,7 @@ def modify(path: Path) -> None:
     os.utime(path, ns=(before + 1, before + 1))
 
 
+@pytest.mark.sample("one case")
 @pytest.mark.parametrize("has_crashed", [False, True])
 async def test_snapshot_survives_restarts(tmp_path: Path, has_crashed: bool) -> None:
     async with running(tmp_path) as array:

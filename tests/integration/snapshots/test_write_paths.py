@@ -19,6 +19,8 @@ from target.testing.harness.waiting import wait_until
 from tests.support import handoff_loop
 from tests.support.snapshot_array import FILE, NEW, OLD, OTHER, SIZE_BYTES, list_states, read_snapshot, running
 
+pytestmark = pytest.mark.sample("none")
+
 type Write = Callable[[Any], Awaitable[object]]
 
 

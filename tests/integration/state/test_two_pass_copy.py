@@ -20,6 +20,8 @@ from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite
 from tests.support.operated_array import BLOCK
 from tests.support.snapshot_array import NEW, OLD, running
 
+pytestmark = pytest.mark.sample("none")
+
 
 def copy_like_rsync(source: Path, copy: Path) -> None:
     """Copy the files that differ in their size, or in the seconds of their mtime."""

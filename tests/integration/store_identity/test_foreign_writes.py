@@ -29,6 +29,8 @@ from tests.support.loop_device import AttachLoop
 from tests.support.management import local_cli, manage
 from tests.support.snapshot_array import FILE, NEW, OLD, SIZE_BYTES, running
 
+pytestmark = pytest.mark.sample("none")
+
 DD = "dd if=/dev/urandom of=$0 bs=512 seek=1033 count=1 conv=notrunc status=none"
 """It writes a block that is not sampled."""
 MTIME_TICK_SECONDS = 0.02

@@ -16,6 +16,8 @@ from target.state.stored_format import METADATA_FILE
 from target.volumes.companions import volume_identity
 from tests.support.snapshot_array import FILE, OTHER, running, snapshot_and_overwrite
 
+pytestmark = pytest.mark.sample("none")
+
 HOST = "iqn.2026-11.org.example:host"
 WITH_HOST = f'{FILE}[[access]]\ninitiator = "{HOST}"\n'
 

@@ -30,6 +30,8 @@ from tests.support.health_waits import Condition, has_finding, wait_for_health
 from tests.support.managed_sites import ManagedSite, ManagedSites
 from tests.support.snapshot_array import NEW, OLD, SIZE_BYTES, list_states, running
 
+pytestmark = pytest.mark.sample("none")
+
 MIB = 1 << 20
 SECONDS = 60.0
 UNSAMPLED_OFFSET = MIB // 2 + 4096

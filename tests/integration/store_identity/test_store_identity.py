@@ -38,6 +38,8 @@ from tests.support.snapshot_array import (
     snapshot_and_overwrite,
 )
 
+pytestmark = pytest.mark.sample("none")
+
 FULL = FILE + 'provisioning = "full"\n'
 
 
@@ -57,6 +59,7 @@ def list_causes(array: Array) -> list[CauseKind]:
     return [cause.kind for cause in array.volumes.offline.volumes.values()]
 
 
+@pytest.mark.sample("one case")
 @pytest.mark.parametrize("volume", [FILE, FULL], ids=["thin", "full"])
 @pytest.mark.parametrize("keeps_mtime", [True, False])
 async def test_copied_files_keep_wwids_and_snapshots(tmp_path: Path, volume: str, keeps_mtime: bool) -> None:

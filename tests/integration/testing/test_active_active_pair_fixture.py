@@ -28,6 +28,8 @@ from target.api.site_facts import SiteFacts
 from target.cli.main import main as cli
 from target.replication.link.send_window import SendWindow
 
+pytestmark = pytest.mark.sample("none")
+
 at_each_site = pytest.mark.parametrize("name", ["a", "b"])
 
 
@@ -49,6 +51,7 @@ def block(number: int) -> bytes:
     return (number + 1).to_bytes(8) * 64
 
 
+@pytest.mark.sample("all")
 def test_new_pair_is_protected_and_serves_one_volume_on_both_paths(pair: ActiveActivePair) -> None:
     statuses = [(each.role, each.state, each.protection) for each in (pair.a.status(), pair.b.status())]
     assert statuses == [(role, PairState.PAIR, Protection.PROTECTED) for role in (PairRole.P_VOL, PairRole.S_VOL)]

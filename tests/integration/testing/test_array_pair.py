@@ -7,6 +7,8 @@ import pytest
 
 from pairvol.testing import ArrayPair, Device, ScsiStatus, UserError
 
+pytestmark = pytest.mark.sample("none")
+
 BLOCK = b"x" * 512
 CONFLICT = ScsiStatus.RESERVATION_CONFLICT
 type PairFactory = Callable[..., ArrayPair]

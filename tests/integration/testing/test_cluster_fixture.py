@@ -12,6 +12,8 @@ from pairvol.testing import LinuxCluster, UserError
 from target.testing.linux.cluster_files import format_corosync_conf, format_resources
 from tests.support.pages import ROOT, page
 
+pytestmark = pytest.mark.sample("none")
+
 ADDRESSES = {"node1": "192.0.2.101", "node2": "192.0.2.102"}
 SHARED_SUITE = """
 import pytest

@@ -8,8 +8,12 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from scripts.benchmark.programs import tgt
 from target.testing.harness.processes import ROOT
+
+pytestmark = pytest.mark.sample("none")
 
 RESULTS = {
     "test_unmapped_blocks_are_deallocated": "PASSED",

@@ -15,6 +15,8 @@ from target.emulator.crash_states.recorder import Record
 from tests.support.fault_commands import make_blocks, read_letters
 from tests.support.scsi_codecs import encode_copy_request
 
+pytestmark = pytest.mark.sample("none")
+
 
 def spell(data, block_bytes=512):
     """Return one letter for each block, and a dot for zeros."""

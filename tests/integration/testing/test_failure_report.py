@@ -12,6 +12,8 @@ import pytest
 from pairvol.testing import Report, start_array
 from tests.support.pages import is_printed, page
 
+pytestmark = pytest.mark.sample("none")
+
 OUT_OF_RANGE = "ILLEGAL REQUEST, logical block address out of range (5/21/00)"
 SUITE = """
 import logging

@@ -6,6 +6,8 @@ import pytest
 
 from pairvol.testing import ArrayFactory, ArrayPairFactory, TaskFunction, TaskFunctionResponse, UserError, VpdPage
 
+pytestmark = pytest.mark.sample("none")
+
 
 def test_port_object_is_accepted_instead_of_its_number(iscsi_array_factory: ArrayFactory) -> None:
     array = iscsi_array_factory(ports=2)

@@ -8,6 +8,8 @@ import pytest
 from pairvol.testing import ArrayFactory, IscsiArray, SessionLost, UserError
 from tests.support.fault_commands import make_blocks, read_letters
 
+pytestmark = pytest.mark.sample("none")
+
 
 @pytest.mark.parametrize("record", [True, False])
 @pytest.mark.parametrize("volume", ["1M", "1M,file={}/disk", "1M,encrypted"])

@@ -6,6 +6,8 @@ import pytest
 
 from pairvol.testing import ActiveActivePair, ArrayFactory, IscsiArray, UserError
 
+pytestmark = pytest.mark.sample("none")
+
 BLOCK = b"d" * 512
 
 

@@ -21,6 +21,8 @@ from pairvol.testing import IscsiArray, running_witness, start_array
 from storage_model.errors import UserError
 from tests.support.cdbs import TEST_UNIT_READY, read_cdb
 
+pytestmark = pytest.mark.sample("none")
+
 
 @pytest.fixture
 def array() -> Iterator[IscsiArray]:
@@ -28,6 +30,7 @@ def array() -> Iterator[IscsiArray]:
         yield array
 
 
+@pytest.mark.sample("all")
 def test_array_serves_the_requested_volumes(array: IscsiArray) -> None:
     assert [url.rpartition("/")[2] for url in array.urls] == ["0", "1"]
     assert SCSI(array.device(lun=1), 4096).readcapacity16().result["block_length"] == 4096

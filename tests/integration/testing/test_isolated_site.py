@@ -9,6 +9,8 @@ from pairvol.testing import ScsiStatus, UserError
 from storage_model.protocol.pair_status import HostService, StatusFlag
 from target.testing.http_sites import SiteResources
 
+pytestmark = pytest.mark.sample("none")
+
 OLD, NEW = b"o" * 512, b"n" * 512
 
 

@@ -3,6 +3,10 @@
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.sample("none")
+
 OLD_PYTEST = """
 import inspect
 import sys

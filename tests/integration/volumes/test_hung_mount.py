@@ -21,6 +21,8 @@ from tests.support.array_reload import reload_array, started_array
 from tests.support.hung_mount import hung
 from tests.support.snapshot_array import FILE, NEW, OTHER, SIZE_BYTES, make_config, running
 
+pytestmark = pytest.mark.sample("none")
+
 MOUNTED = FILE.replace("v.img", "mount/v.img")
 
 

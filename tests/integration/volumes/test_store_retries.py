@@ -16,6 +16,8 @@ from target.volumes.file_volume import FileVolume
 from target.volumes.store_access import access_store
 from tests.support.snapshot_array import FILE, OTHER, running
 
+pytestmark = pytest.mark.sample("none")
+
 
 async def test_store_is_reopened_after_a_thread_could_not_be_started(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

@@ -11,6 +11,8 @@ from storage_model.standards.scsi_sense import decode_sense
 from tests.support.array_process import running_array
 from tests.support.cdbs import TEST_UNIT_READY, read_cdb, write_cdb
 
+pytestmark = pytest.mark.sample("none")
+
 ANY = ("--portal", "127.0.0.1:0")
 MIB = 1 << 20
 READ_CAPACITY_16 = build_command("READ CAPACITY(16)", read=32).cdb
@@ -19,6 +21,7 @@ EJECT = build_command("START STOP UNIT", loej=True).cdb
 LOAD = build_command("START STOP UNIT", loej=True, start=True).cdb
 
 
+@pytest.mark.sample("all")
 async def test_full_volume_allocates_space_and_thin_volume_frees_it(tmp_path: Path) -> None:
     thin = tmp_path / "thin.img"
     full = tmp_path / "full.img"

@@ -12,6 +12,8 @@ from tests.support.array_process import running_array
 from tests.support.cdbs import TEST_UNIT_READY, read_cdb, write_cdb
 from tests.support.management import local_cli
 
+pytestmark = pytest.mark.sample("none")
+
 ANY = ("--portal", "127.0.0.1:0")
 
 

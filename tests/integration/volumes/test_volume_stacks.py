@@ -23,6 +23,8 @@ from tests.support.volume_stacks import (
     snapshot,
 )
 
+pytestmark = pytest.mark.sample("none")
+
 
 @each_stack
 async def test_all_methods_agree_on_memory(layers):

@@ -7,6 +7,8 @@ import pytest
 from pairvol.testing import ModeField, start_array
 from tests.support.fault_commands import read_letters
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.mark.parametrize(("has_seen_cache_off", "kept"), [(True, b"x"), (False, b"\0")])
 def test_unflushed_write_after_a_restart_survives_a_power_cut_if_the_host_saw_the_cache_off(

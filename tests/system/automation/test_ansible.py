@@ -8,10 +8,14 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from target.management.setup.site_directory import SiteDirectory
 from target.testing.harness.processes import ROOT, run_to_end
 from target.testing.harness.waiting import wait_until
 from tests.support.managed_sites import ManagedSite
+
+pytestmark = pytest.mark.suite("commands")
 
 TIMEOUT_SECONDS = 300.0
 NODE = "iqn.1993-08.org.debian:node1"

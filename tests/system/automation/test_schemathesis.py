@@ -3,10 +3,14 @@
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from target.api.protocol import OPENAPI_PATH
 from target.testing.harness.processes import run_to_end
 from tests.support.api import connect_api, enable_api
 from tests.support.managed_sites import ManagedSites
+
+pytestmark = pytest.mark.suite("commands")
 
 CHECKS = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"
 EXCLUDED_PATHS = ("/v1/site/set/api", "/v1/site/remove")

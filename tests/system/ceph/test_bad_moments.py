@@ -21,7 +21,7 @@ from tests.support.cdbs import RELEASE_6, RESERVE_6, TEST_UNIT_READY, pr_out_cdb
 from tests.support.disk_user import GOOD, SECONDS, STANDBY, TRY_AGAIN
 from tests.system.ceph.gateways import Gateways, X, Y
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.suite("ceph")]
 
 
 @asynccontextmanager

@@ -38,7 +38,7 @@ from tests.support.management import manage
 from tests.system.ceph.gateways import Gateways
 from tests.system.ceph.small_ceph import OSDS
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.suite("ceph")]
 X = b"x" * 4096
 Y = b"y" * 4096
 OBJECT = 8192
@@ -73,6 +73,7 @@ async def test_libiscsi_results_match_those_of_a_file_volume(
     } == {}
 
 
+@pytest.mark.suite("hosts")
 async def test_writes_unmap_and_resize_are_reflected_in_data_and_extents(gateways: Gateways) -> None:
     host = await gateways.start(1)
     assert await host.write(OBJECT - 8, X + Y) == await host.unmap(OBJECT + 1, 1) == GOOD
@@ -86,6 +87,7 @@ async def test_writes_unmap_and_resize_are_reflected_in_data_and_extents(gateway
     assert await host.extents(2 * OBJECT) == [(2 * OBJECT, 4097 * OBJECT, False)]  # as far as one query goes
 
 
+@pytest.mark.suite("hosts")
 async def test_change_without_a_flush_is_in_ceph_before_good(gateways: Gateways) -> None:
     host = await gateways.start(1)
     for command, expected in CHANGES:

@@ -31,7 +31,7 @@ from tests.support.management import local_cli
 from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
 from tests.system.ceph.gateways import Gateways
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.suite("ceph")]
 OBJECT_BYTES = 4 << 20
 X = b"x" * 4096
 Y = b"y" * 4096

@@ -19,7 +19,7 @@ from tests.support.cli import cli
 from tests.support.disk_user import CONFLICT, GOOD, SECONDS, STANDBY, TRY_AGAIN, DiskUser, result_of
 from tests.system.ceph.gateways import Gateways, X, Y
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.suite("ceph")]
 STANDS_BY = 2
 
 
@@ -77,6 +77,7 @@ async def test_switching_gateways_under_io_loses_no_write(gateways: Gateways) ->
     assert gateways.content()[: len(acked) * 512] == b"".join(lba.to_bytes(8) * 64 for lba in sorted(acked))
 
 
+@pytest.mark.suite("hosts")
 @pytest.mark.parametrize("fate", [signal.SIGKILL, signal.SIGSTOP], ids=lambda fate: fate.name)
 async def test_the_standby_takes_over_with_the_reservations(fate: signal.Signals, gateways: Gateways) -> None:
     one = await gateways.start(1)

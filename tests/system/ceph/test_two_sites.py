@@ -19,6 +19,8 @@ from tests.support.hosts import GOOD, REGIONS, ZEROS, Contents, Host
 from tests.support.managed_sites import ManagedSite, ManagedSites
 from tests.system.ceph.small_ceph import SmallCeph
 
+pytestmark = pytest.mark.suite("ceph")
+
 MIB = 1 << 20
 
 
@@ -136,6 +138,7 @@ async def test_changes_are_backed_up_and_a_point_is_restored_in_place(pools: Poo
     assert "pairvol.before-restore." in pools.ceph.run("rbd", "snap", "ls", f"{pools.places['berlin']}/db")
 
 
+@pytest.mark.suite("hosts")
 async def test_add_grow_snapshot_restore_and_failover(pools: PoolSites) -> None:
     await pools.add_volume("--active-active")
     async with pools.writing("berlin"):

@@ -6,7 +6,7 @@ from target.ceph.gateway import Gateway
 from target.ceph.record import GatewayMember
 from tests.support.volume_stacks import check_stack, each_stack
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.suite("ceph")]
 
 
 @each_stack

@@ -19,6 +19,8 @@ from tests.support.quorum_sites import quorum_sites
 from tests.system.systemd.machine import SOURCE, USER, fresh_machine
 from tests.upgrade.history import export_release
 
+pytestmark = pytest.mark.suite("hosts", "systemd")
+
 HOST = "iqn.2026-11.org.example:host"
 INSTALL = f"{SOURCE}/scripts/install"
 INSTALLATIONS = "/usr/local/lib/pairvol.d"

@@ -20,6 +20,8 @@ from tests.support.loop_device import AttachLoop
 from tests.support.pages import find_section, masked
 from tests.system.systemd.machine import SOURCE, USER, Machine, fresh_machine
 
+pytestmark = pytest.mark.suite("systemd")
+
 TUTORIAL = find_section("Try two sites on real machines")
 ADDRESSES = dict(re.findall(r"^\| `(\w+)` \| ([\d.]+) \|", TUTORIAL.text, re.MULTILINE))
 INSTALLATION = "Install on each machine"

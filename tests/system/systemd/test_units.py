@@ -28,6 +28,8 @@ from tests.support.quorum_sites import quorum_sites, send
 from tests.support.shims import GOOD
 from tests.system.systemd.machine import SOURCE, TIMEOUT_SECONDS, USER, Machine
 
+pytestmark = pytest.mark.suite("systemd")
+
 ARRAY = "pairvol"
 SHIM = "pairvol-shim"
 VOLUME = '[[volumes]]\nname = "data"\nsize = "16MiB"\n'
@@ -87,6 +89,7 @@ async def count_luns(port: int) -> int:
         return int.from_bytes(outcome.data_in[:4]) // 8
 
 
+@pytest.mark.suite("hosts")
 async def test_data_survives_a_restart(machine: Machine, port: int) -> None:
     configure(machine, port)
     machine.run(f"systemctl start {ARRAY}")
@@ -121,6 +124,7 @@ def test_user_with_an_unreadable_data_directory_can_run_the_installer(machine: M
     assert "is removed from /home" in machine.run(f"{SOURCE}/scripts/install --uninstall", user=USER)
 
 
+@pytest.mark.suite("hosts")
 async def test_init_starts_the_service_once_and_the_site_can_be_joined(
     machine: Machine, port: int, tmp_path: Path
 ) -> None:
@@ -152,6 +156,7 @@ def test_failed_start_names_its_cause_and_can_be_corrected(machine: Machine) -> 
     machine.run(init_command(free_port()))
 
 
+@pytest.mark.suite("hosts")
 async def test_killed_array_is_restarted_with_its_data(machine: Machine, port: int) -> None:
     configure(machine, port)
     machine.run(f"systemctl start {ARRAY}")
@@ -497,6 +502,7 @@ async def test_printed_shim_command_starts_the_service_and_only_a_valid_new_toke
             assert await send(session, RESERVE_6) == GOOD
 
 
+@pytest.mark.suite("hosts")
 async def test_upgrade_keeps_the_service_running_and_removal_keeps_the_data(machine: Machine, port: int) -> None:
     """This test is the last one, because it removes the installation."""
     machine.run(init_command(port))

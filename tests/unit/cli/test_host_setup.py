@@ -15,6 +15,8 @@ from target.catalog.catalog import Account
 from target.cli.host_setup.script import format_script
 from target.cli.systemd import UNITS
 
+pytestmark = pytest.mark.sample("one case")
+
 BERLIN = HostPaths("berlin", "iqn.first", (Portal("192.0.2.1:3260", 1),), (HostVolume("db", 0, "3a"),), False)
 OSLO = HostPaths("oslo", "iqn.second", (Portal("192.0.2.7:3260", 1),), (HostVolume("db", 0, "3b"),), False)
 

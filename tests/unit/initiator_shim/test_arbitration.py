@@ -16,6 +16,8 @@ from storage_model.standards.scsi_sense import SenseData, encode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
 
+pytestmark = pytest.mark.sample("one case")
+
 HOST = ITNexus("iqn.2026-11.org.example:host-a", bytes.fromhex("800000000001"))
 OTHER = ITNexus("iqn.2026-11.org.example:host-b", bytes.fromhex("800000000002"))
 LUN = 3

@@ -14,6 +14,8 @@ from storage_model.standards.scsi_sense import AscAscq, Sense, SenseData, SenseK
 from storage_model.standards.scsi_target_port_groups import AccessState
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunctionResponse
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.mark.parametrize("response_code", [0x70, 0x71, 0x72, 0x73])
 @pytest.mark.parametrize("code", [0x0000, 0x1100, 0x117F, 0x1180, 0x7F00, 0xFFFF])

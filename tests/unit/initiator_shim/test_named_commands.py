@@ -10,6 +10,8 @@ from storage_model.nexus import ITNexus
 from storage_model.requests import COMMANDS, identify_command
 from target.scsi.commands.table import ROWS_BY_KEY
 
+pytestmark = pytest.mark.sample("one case")
+
 LBA_4 = 0x01020304
 LBA_5 = 0x0102030405
 NEXUS = ITNexus("iqn.2026-11.org.example:b", bytes.fromhex("800000000001"), 3)

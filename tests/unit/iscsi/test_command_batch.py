@@ -40,6 +40,8 @@ from tests.support.fast_path_session import (
     transfer,
 )
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.fixture
 async def host(tmp_path: Path) -> AsyncIterator[Host]:

@@ -28,6 +28,8 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.support.campaigns import examples
 from tests.support.iscsi_driver import INITIATOR, IQN, Driver, good, logged_in
 
+pytestmark = pytest.mark.sample("one case")
+
 
 def discovery() -> Driver:
     driver = Driver()

@@ -11,6 +11,8 @@ from target.iscsi.access import AccessControl
 from target.iscsi.events import Limits, TargetDescription
 from target.iscsi.login import LoginNegotiation
 
+pytestmark = pytest.mark.sample("one case")
+
 TARGET = "iqn.2026-11.org.example:disks"
 HOST = "iqn.2026-11.org.example:host"
 

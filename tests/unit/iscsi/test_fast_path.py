@@ -52,6 +52,8 @@ from tests.support.fast_path_session import (
 )
 from tests.support.iscsi_driver import TARGET
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @each_cache_setting
 @pytest.mark.parametrize("seed", range(12))

@@ -25,6 +25,8 @@ from tests.support.fast_path_session import (
     session,
 )
 
+pytestmark = pytest.mark.sample("one case")
+
 BOTH = True, True
 
 

@@ -10,6 +10,8 @@ from target.iscsi.connection import Phase
 from target.iscsi.events import ConnectionEnded, Limits, LoginCompleted
 from tests.support.iscsi_driver import INITIATOR, IQN, ISID, NAMES, Driver
 
+pytestmark = pytest.mark.sample("one case")
+
 SECURITY = Stage.SECURITY_NEGOTIATION
 OPERATIONAL = Stage.LOGIN_OPERATIONAL_NEGOTIATION
 

@@ -26,6 +26,8 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.support.iscsi_driver import INITIATOR, IQN, ISID, TARGET, good
 from tests.support.portal_client import CID, PortalClient
 
+pytestmark = pytest.mark.sample("one case")
+
 ELSEWHERE = "192.0.2.7:3260"
 
 

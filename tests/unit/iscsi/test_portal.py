@@ -36,6 +36,8 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.support.iscsi_driver import INITIATOR, IQN, NAMES, TARGET, good
 from tests.support.portal_client import PortalClient, read_command
 
+pytestmark = pytest.mark.sample("one case")
+
 # operation codes of the fake SCSI layer
 WAIT = b"\xc0"
 FAIL = b"\xc1"

@@ -4,6 +4,8 @@ import pytest
 
 from target.iscsi.portal_groups import PortalGroup, target_addresses
 
+pytestmark = pytest.mark.sample("one case")
+
 ONE = PortalGroup(1, ["192.0.2.1:3260", "192.0.2.2:3260"])
 TWO = PortalGroup(2, ["192.0.2.1:3270"])
 

@@ -7,6 +7,8 @@ import pytest
 from target.iscsi.access import AccessControl, AccessRule
 from target.scsi.unit.lun_mask import LunMask
 
+pytestmark = pytest.mark.sample("one case")
+
 HOST = "iqn.2026-11.org.example:host"
 READ_ONLY = LunMask(read_only=True)
 ONE_NETWORK = (ip_network("192.0.2.0/24"),)

@@ -5,6 +5,8 @@ import pytest
 from storage_model.nexus import ITNexus
 from target.iscsi.session_losses import RECOVERY_SECONDS, SessionLosses
 
+pytestmark = pytest.mark.sample("one case")
+
 NEXUS = ITNexus("iqn.2026-11.org.example:host", bytes(6), 1)
 
 

@@ -10,6 +10,8 @@ from target.iscsi.events import Limits
 from tests.support.cdbs import RESERVE_6
 from tests.support.iscsi_driver import Driver, good, logged_in
 
+pytestmark = pytest.mark.sample("one case")
+
 SIMPLE, ORDERED, HEAD_OF_QUEUE = TaskAttribute.SIMPLE, TaskAttribute.ORDERED, TaskAttribute.HEAD_OF_QUEUE
 SHORT, LONG = 512, 4096
 

@@ -15,6 +15,8 @@ from target.iscsi.write_transfer import (
     WriteTransfer,
 )
 
+pytestmark = pytest.mark.sample("one case")
+
 LIMIT = 1 << 20
 
 

@@ -29,6 +29,8 @@ from tests.support.cdbs import read_cdb
 from tests.support.iscsi_driver import NAMES, TARGET, Driver
 from tests.support.portal_client import PortalClient
 
+pytestmark = pytest.mark.sample("one case")
+
 SIZE = 4 << 20
 CONTENT = random.Random(76592).randbytes(SIZE)
 BLOCK = 512

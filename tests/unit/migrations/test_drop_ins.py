@@ -28,6 +28,8 @@ from target.migrations.state.join_tokens import convert_join_tokens
 from target.migrations.state.site_record import replace_drop_ins
 from tests.upgrade.frozen import CHAP_HOST, CHAP_SECRET, FrozenVersion, run_tar
 
+pytestmark = pytest.mark.sample("one case")
+
 FORMAT_2 = "2026-12-26"
 FORMAT_4 = "2026-12-29"
 NODE = "iqn.2026-11.org.example:node"

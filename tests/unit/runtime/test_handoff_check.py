@@ -69,6 +69,7 @@ def test_self_check_passes_on_this_interpreter_and_leaves_no_thread(caplog: pyte
     assert not caplog.records
 
 
+@pytest.mark.sample("none")
 def test_array_can_be_imported_without_private_asyncio_names() -> None:
     removal = "del asyncio.events._set_running_loop"
     subprocess.run(

@@ -13,6 +13,8 @@ from storage_model.options.copy_priority import CopyPriority
 from target.runtime.host_load import HostLoad
 from target.runtime.pacer import MIN_BYTES_PER_SECOND, RESYNC_WEIGHT, SHARES, PacedJob, Pacer
 
+pytestmark = pytest.mark.sample("one case")
+
 MIB = 1 << 20
 WORKERS = 16
 STEP_SECONDS = 0.02

@@ -45,6 +45,7 @@ def test_failed_download_of_pip_names_its_cause_and_keeps_the_environment(bare_p
     assert {"python", "pairvol"} <= set(os.listdir(tmp_path / "venv/bin"))
 
 
+@pytest.mark.sample("none")
 def test_failed_fetch_of_python_changes_nothing_and_says_how_to_get_one(tmp_path, monkeypatch):
     for name, value in {"XDG_CACHE_HOME": tmp_path, "PIP_NO_INDEX": 1, "PIP_FIND_LINKS": tmp_path}.items():
         monkeypatch.setenv(name, str(value))

@@ -5,6 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
@@ -31,6 +32,7 @@ def test_each_requirement_is_locked_within_its_range() -> None:
         assert all(version in requirement.specifier for version in versions), f"{requirement}: run scripts/lock"
 
 
+@pytest.mark.sample("none")
 def test_environment_gets_the_constraints_and_is_installed_again_only_if_they_change(tmp_path: Path) -> None:
     constraints = tmp_path / "a checkout" / "constraints.txt"
     constraints.parent.mkdir()

@@ -15,6 +15,8 @@ from target.volumes.memory_volume import MemoryVolume
 from tests.support.fake_disk import FakeDisk
 from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
 
+pytestmark = pytest.mark.sample("one case")
+
 NAMES = ("x", "y")
 SIZE_BYTES = 3 * REGION_BYTES + 1024
 

@@ -21,6 +21,8 @@ from target.volumes.memory_volume import MemoryVolume
 from tests.support.fake_disk import FakeDisk
 from tests.support.snapshot_storage import FakeSideFiles, Power
 
+pytestmark = pytest.mark.sample("one case")
+
 POINT_BYTES = 5 * REGION_BYTES + 12 * 512  # the last region is short
 SIZE_BYTES = 7 * REGION_BYTES  # the volume has grown
 HOLE = 2

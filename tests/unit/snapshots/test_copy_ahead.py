@@ -16,6 +16,8 @@ from target.volumes.memory_volume import MemoryVolume
 from tests.support.fake_disk import FakeDisk
 from tests.support.snapshot_storage import Bench, FakeCatalog, FakeSideFiles, Power, block
 
+pytestmark = pytest.mark.sample("one case")
+
 STEP = PAGE_REGIONS // 4
 EXPECTED = DirtyBitmap(1000 * STEP * REGION_BYTES)
 EXPECTED.set_each(range(0, 1000 * STEP, STEP))

@@ -13,6 +13,8 @@ from target.snapshots.rollback import SnapshotRollback
 from tests.support.fake_disk import FakeDisk, Operation
 from tests.support.snapshot_storage import Bench, FakeSideFiles, Power, block, flip_bit, make_bench
 
+pytestmark = pytest.mark.sample("one case")
+
 BITMAP_AT = 0
 ENTRIES_AT = REGION_BYTES
 DATA_AT = 2 * REGION_BYTES

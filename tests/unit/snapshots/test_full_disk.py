@@ -11,6 +11,8 @@ from storage_model.volume import MediumFailure, SpaceExhausted
 from target.testing.harness.waiting import wait_until
 from tests.support.snapshot_storage import SIZE_BYTES, Bench, block, make_bench
 
+pytestmark = pytest.mark.sample("one case")
+
 REGIONS = range(4)
 
 

@@ -11,6 +11,8 @@ from target.snapshots.array_snapshots import ArraySnapshots
 from tests.support.fake_disk import FakeDisk
 from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
 
+pytestmark = pytest.mark.sample("one case")
+
 VOLUMES = "abcdefgh"
 
 

@@ -16,6 +16,8 @@ from target.snapshots.interfaces import SnapshotLost
 from tests.support.fake_disk import FakeDisk
 from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
 
+pytestmark = pytest.mark.sample("one case")
+
 BLOCKS = 4 * REGION_BYTES // 512 + 24  # the last region is short
 SIZE = BLOCKS * 512
 EXPORTS = {"db": SnapshotExport("iqn.2026-11.org.example:drill", 255, "5" * 32, quota_bytes=5 * REGION_BYTES)}

@@ -4,14 +4,16 @@ import re
 import signal
 import subprocess
 import sys
+from itertools import groupby
 from pathlib import Path
 
 import pytest
 
 from target.testing.harness.processes import ROOT
 from tests.levels import stages
-from tests.levels.sample import select_sample
-from tests.levels.suites import Suite
+from tests.levels.suites import Suite, can_have_tests
+
+pytestmark = pytest.mark.sample("none")  # most tests start pytest
 
 SAMPLE = """
 import signal, subprocess, sys
@@ -76,21 +78,98 @@ def test_selecting_only_system_tests_names_the_option(tmp_path: Path) -> None:
     assert "run with --system" in run_sample(tmp_path, "-k", "test_slow")
 
 
-def test_sample_follows_the_most_specific_share() -> None:
-    sweep = [f"tests/campaigns/fuzz/test_a.py::test_sweep[{number}]" for number in range(9)]
-    kept = [
-        *(f"tests/unit/test_a.py::test_table[{number}]" for number in range(9)),
-        "tests/campaigns/fuzz/test_a.py::test_single",
-        "tests/integration/test_a.py::test_first[0]",
-        "tests/integration/test_b.py::test_first",
-        "tests/integration/management/test_join.py::test_first",
-    ]
-    rest = [
-        "tests/integration/test_a.py::test_first[1]",
-        "tests/integration/test_a.py::test_second",
-        "tests/integration/management/test_a.py::test_first",
-    ]
-    assert select_sample([*sweep, *kept, *rest]) == {sweep[4], *kept}
+def collect(directory: Path, files: dict[str, str], *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Write the test files, in which ``MARK`` stands for ``pytest.mark``, and list their selected tests."""
+    for name, text in files.items():
+        (directory / name).write_text("import pytest\n" + text.replace("MARK", "pytest.mark"))
+    options = "-c", "pyproject.toml", f"--rootdir={directory}", "-p", "tests.conftest", "-p", "no:cacheprovider"
+    command = [sys.executable, "-m", "pytest", "-q", "--collect-only", *options, directory, *arguments]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120)
+
+
+def list_selected(directory: Path, files: dict[str, str], *arguments: str) -> list[str]:
+    collected = collect(directory, files, *arguments)
+    assert collected.returncode == 0, collected
+    return [line for line in collected.stdout.splitlines() if "::" in line]
+
+
+MARKED = {
+    "test_a.py": """
+pytestmark = MARK.sample("none")
+def test_left_out(): pass
+@MARK.sample("one case")
+@MARK.parametrize("n", [0, 1, 2])
+def test_sweep(n): pass
+@MARK.sample("all")
+@MARK.parametrize("n", [0, 1])
+def test_table(n): pass
+""",
+    "test_b.py": """
+pytestmark = MARK.suite("linux")
+def test_fast(): pass
+@MARK.slow
+class TestGuest:
+    @MARK.parametrize("n", [0, pytest.param(1, marks=MARK.suite("upgrade", "hosts"))])
+    def test_login(self, n): pass
+""",
+    "test_c.py": """
+pytestmark = MARK.slow
+def test_unmarked(): pass
+""",
+}
+
+
+@pytest.mark.parametrize(
+    ("suite", "expected"),
+    [
+        ("quick", ["test_sweep[1]", "test_table[0]", "test_table[1]", "test_fast"]),
+        ("system", ["test_left_out", "test_sweep[0]", "test_sweep[2]", "test_unmarked"]),
+        ("linux", ["test_login[0]", "test_login[1]"]),
+        ("hosts", ["test_login[1]"]),
+    ],
+)
+def test_marks_assign_each_test_to_its_suites(tmp_path: Path, suite: str, expected: list[str]) -> None:
+    selected = list_selected(tmp_path, MARKED, "--system", f"--suite={suite}")
+    assert [test.rpartition("::")[2] for test in selected] == expected
+
+
+@pytest.mark.parametrize("suite", ["quick", "hosts"])
+def test_file_without_tests_of_the_suite_is_not_imported(tmp_path: Path, suite: str) -> None:
+    files = MARKED | {"test_d.py": 'pytestmark = MARK.sample("none")\nraise ImportError'}
+    assert list_selected(tmp_path, files, "--system", f"--suite={suite}")
+
+
+@pytest.mark.parametrize(
+    ("mark", "message"),
+    [
+        ('MARK.suite("host")', "unknown suite 'host'; use one of system, "),
+        ('MARK.sample("one")', 'give one of "all", "one case", "none"'),
+        ('[MARK.slow, MARK.suite("HOSTS".lower())]', "is in the suite hosts, but its file does not show that"),
+    ],
+)
+def test_mark_with_which_a_test_could_run_nowhere_is_an_error(tmp_path: Path, mark: str, message: str) -> None:
+    collected = collect(tmp_path, {"test_a.py": f"pytestmark = {mark}\ndef test_a(): pass"})
+    assert collected.returncode == pytest.ExitCode.USAGE_ERROR and message in collected.stderr
+
+
+def test_shuffle_is_repeatable_and_keeps_files_and_classes_together(tmp_path: Path) -> None:
+    text = """
+@MARK.parametrize("n", range(5))
+def test_function(n): pass
+class TestClass:
+    @MARK.parametrize("n", range(5))
+    def test_method(self, n): pass
+"""
+    files = {f"test_{name}.py": text for name in "abcde"}
+    first, again, other = (list_selected(tmp_path, files, f"--shuffle={seed}") for seed in (0, 0, 1))
+    assert first == again != other and sorted(first) == sorted(other) and len(set(first)) == 50
+
+    order_of_files = [file for file, _ in groupby(test.partition("::")[0] for test in first)]
+    assert sorted(order_of_files) == list(files) != order_of_files
+    parents = [parent for parent, _ in groupby(test.rpartition("::")[0] for test in first)]
+    assert sum(parent.endswith("TestClass") for parent in parents) == len(files)
+    methods = [test for test in first if test.startswith("test_a.py::TestClass")]
+    assert methods != sorted(methods)
 
 
 def list_suites(*commands: str) -> list[str]:
@@ -106,6 +185,7 @@ def list_suites(*commands: str) -> list[str]:
     return suites
 
 
+@pytest.mark.sample("all")
 def test_each_suite_runs_once_in_the_release_check_or_is_a_campaign() -> None:
     in_release = list_suites(*(stage.command for stage in stages.RELEASE))
     (campaigns,) = re.findall(r"^ +(.*)\) run_suite", (ROOT / "scripts/verify").read_text(), re.MULTILINE)
@@ -113,29 +193,23 @@ def test_each_suite_runs_once_in_the_release_check_or_is_a_campaign() -> None:
     assert sorted(in_release) == sorted([*set(in_release), Suite.QUICK])  # once with each Python
 
 
+@pytest.mark.sample("all")
 def test_ci_runs_the_quick_tests_the_system_tests_and_a_failover() -> None:
     suites = set(list_suites(*(stage.command for stage in stages.CI)))
     assert suites == {Suite.QUICK, Suite.SYSTEM, Suite.FAILOVER}
 
 
-@pytest.mark.slow
-def test_suites_divide_a_folder_without_gap_or_overlap() -> None:
-    def collect(*options: str) -> list[str]:
-        command = [
-            sys.executable,
-            "-m",
-            "pytest",
-            "-q",
-            "--collect-only",
-            "-p",
-            "no:cacheprovider",
-            "tests/campaigns/drills",
-        ]
-        output = subprocess.check_output([*command, *options], cwd=ROOT, text=True, timeout=120)
-        return [line for line in output.splitlines() if "::" in line]
+@pytest.mark.sample("all")
+def test_each_campaign_has_its_part_in_the_release_check_or_a_reason() -> None:
+    campaigns = re.findall(r"^#   (\w+)  ", (ROOT / "scripts/verify").read_text(), re.MULTILINE)
+    page = (ROOT / "tests/campaigns/README.md").read_text()
+    section = page.partition("\n## Campaigns in the release check\n")[2].partition("\n## ")[0]
+    rows = re.findall(r"^\| `(\w+)` \| (.+) \| (.+) \|$", section, re.MULTILINE)
+    assert campaigns and sorted(name for name, _, _ in rows) == sorted(campaigns)
+    assert all(part.startswith("All") or len(reason) > 1 for _, part, reason in rows)
 
-    quick = collect("--suite=quick")
-    system = collect("--system", "--suite=system")
-    campaigns = collect("--system", "--suite=campaigns")
-    assert quick and system and campaigns
-    assert sorted([*quick, *system, *campaigns]) == sorted(collect("--system"))
+
+@pytest.mark.sample("all")
+def test_each_suite_has_tests() -> None:
+    sources = [file.read_text() for file in (ROOT / "tests").rglob("test_*.py")]
+    assert [suite for suite in Suite if not any(can_have_tests(suite, source) for source in sources)] == []

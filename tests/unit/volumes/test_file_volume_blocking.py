@@ -19,6 +19,8 @@ from target.volumes.linux import file_system
 from target.volumes.linux.file_system import RWF_NOWAIT, PageCache, is_on_memory_fs
 from tests.support import handoff_loop
 
+pytestmark = pytest.mark.sample("one case")
+
 SIZE = 1 << 20
 
 

@@ -19,6 +19,8 @@ from tests.campaigns.simulation.management.steps import (
 )
 from tests.campaigns.simulation.management.world import World
 
+pytestmark = pytest.mark.sample("none")
+
 
 async def interrupt_the_change(world: World) -> None:
     """Cut the link after both sites have deleted the old pair, and before the primary has ordered the new one."""

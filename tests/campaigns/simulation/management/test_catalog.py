@@ -6,6 +6,8 @@ import pytest
 
 from tests.campaigns.simulation.management.catalog_scenarios import SCENARIOS, Scenario
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda each: each.__name__)
 def test_scenario(simulate: Callable[[Scenario], None], scenario: Scenario) -> None:

@@ -30,6 +30,8 @@ from tests.campaigns.simulation.management.steps import (
 from tests.campaigns.simulation.management.world import ADDRESSES, World
 from tests.campaigns.simulation.management.writer import Writer
 
+pytestmark = pytest.mark.sample("none")
+
 type Simulate = Callable[[Scenario], None]
 HOST = "iqn.2026-11.org.example:app"
 NEIGHBOUR = "iqn.2026-11.org.example:neighbour"

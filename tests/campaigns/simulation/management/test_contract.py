@@ -10,6 +10,8 @@ from target.testing.harness.processes import run_to_end
 from tests.campaigns.simulation.management.contract import ACTIONS, CHECKED
 from tests.campaigns.simulation.management.invocations import NOT_INTERRUPTED, READ_ONLY_COMMANDS
 
+pytestmark = pytest.mark.sample("none")
+
 SAMPLE = ("add", "remove", "host-add", "snapshot-delete", "schedule", "reload")
 
 
@@ -28,6 +30,7 @@ async def test_sample_of_commands_keeps_the_contract() -> None:
     await check(*SAMPLE)
 
 
+@pytest.mark.suite("commands")
 @pytest.mark.slow
 async def test_all_commands_keep_the_contract() -> None:
     await check()

@@ -17,6 +17,8 @@ from tests.campaigns.simulation.management.steps import GOOD_DATA, Scenario, fil
 from tests.campaigns.simulation.management.world import ADDRESSES, World
 from tests.support.cdbs import RESERVE_6, TEST_UNIT_READY
 
+pytestmark = pytest.mark.sample("none")
+
 type Simulate = Callable[[Scenario], None]
 ACTIVE = "--active-active"
 PASSIVE = "--active-passive --auto-failover"

@@ -12,6 +12,8 @@ from tests.campaigns.simulation.management.catalog_scenarios import OTHER, Scena
 from tests.campaigns.simulation.management.contract import CHECKED
 from tests.campaigns.simulation.management.world import VAULT, World
 
+pytestmark = pytest.mark.sample("none")
+
 _SETTLE_SECONDS = 12.0
 
 REFUSED = (
@@ -99,6 +101,7 @@ async def _walk(state: Scenario, seed: int, world: World) -> None:
     assert not disagreements, "\n".join(disagreements)
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 @pytest.mark.parametrize("state", [healthy, partitioned, split, stores_missing])
 def test_dry_run_agrees_with_each_command(simulate: Callable[[Scenario], None], state: Scenario) -> None:

@@ -15,6 +15,8 @@ from tests.campaigns.simulation.management.invocations import INVOCATIONS, READ_
 from tests.campaigns.simulation.management.steps import Scenario, expect_loss, kill
 from tests.campaigns.simulation.management.world import START_SECONDS, VAULT, World
 
+pytestmark = pytest.mark.sample("none")
+
 _RIVAL = "iqn.2026-11.org.example:rival"
 _LOSS = "LOSS: fenced hosts can write to"
 _SUBJECT = re.compile(r"\b(db|log|solo|home)\b")
@@ -112,6 +114,7 @@ _REGRESSIONS = (
 )
 
 
+@pytest.mark.suite("commands")
 @pytest.mark.parametrize(
     "invocation",
     [

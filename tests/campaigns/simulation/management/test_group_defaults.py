@@ -3,8 +3,12 @@
 import re
 from collections.abc import Callable
 
+import pytest
+
 from tests.campaigns.simulation.management.steps import Scenario, query
 from tests.campaigns.simulation.management.world import World
+
+pytestmark = pytest.mark.sample("none")
 
 type Simulate = Callable[[Scenario], None]
 

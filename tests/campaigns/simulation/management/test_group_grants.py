@@ -12,6 +12,8 @@ from target.management.reconcile.shared_catalog import SharedCatalog
 from tests.campaigns.simulation.management.steps import SETTLE_SECONDS, Scenario
 from tests.campaigns.simulation.management.world import World
 
+pytestmark = pytest.mark.sample("none")
+
 HOST = "iqn.2026-11.org.example:granted"
 
 

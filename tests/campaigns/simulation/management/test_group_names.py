@@ -16,6 +16,8 @@ from tests.campaigns.simulation.management.steps import (
 )
 from tests.campaigns.simulation.management.world import VAULT, World
 
+pytestmark = pytest.mark.sample("none")
+
 _HOST = "iqn.2026-11.org.example:shop"
 
 

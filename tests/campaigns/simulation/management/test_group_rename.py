@@ -15,6 +15,8 @@ from tests.campaigns.simulation.management.fenced_cluster import VOLUMES, Fenced
 from tests.campaigns.simulation.management.steps import Scenario, expect_loss, expect_refusal, list_points, query
 from tests.campaigns.simulation.management.world import START_SECONDS, World
 
+pytestmark = pytest.mark.sample("none")
+
 _RENAME = "group rename shop store"
 
 
@@ -111,6 +113,7 @@ def test_fence_holds_while_the_volumes_are_in_two_groups(simulate: Callable[[Sce
     simulate(partial(_interrupt, Fault.KILL_BERLIN, 14))
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 @pytest.mark.parametrize(("first_step", "fault"), [(1, Fault.POWER_BERLIN), (2, Fault.KILL_PARIS), (3, Fault.CUT_LINK)])
 def test_fence_holds_with_a_fault_at_each_step(

@@ -23,6 +23,8 @@ from tests.campaigns.simulation.management.steps import (
 )
 from tests.campaigns.simulation.management.world import START_SECONDS, World
 
+pytestmark = pytest.mark.sample("none")
+
 
 async def _take_over_half_copy(world: World, mode: str) -> None:
     """Back up solo, lose berlin during the copy to a new store at paris, and take over there."""

@@ -3,8 +3,12 @@
 from collections.abc import Callable
 from unittest.mock import patch
 
+import pytest
+
 from tests.campaigns.simulation.management.steps import Scenario, back_up, expect_loss, expect_refusal, list_points
 from tests.campaigns.simulation.management.world import VAULT, World
+
+pytestmark = pytest.mark.sample("none")
 
 
 async def hold_up_to_the_limit(world: World) -> None:

@@ -30,6 +30,8 @@ from tests.campaigns.simulation.management.steps import Scenario, query
 from tests.campaigns.simulation.management.world import World
 from tests.campaigns.simulation.management.writer import Writer
 
+pytestmark = pytest.mark.sample("none")
+
 _IDLE_SECONDS = 20
 
 

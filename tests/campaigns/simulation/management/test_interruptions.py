@@ -11,6 +11,8 @@ from tests.campaigns.simulation.management.mutants import MUTANTS
 from tests.campaigns.simulation.management.sweep import CellResult, Selection, Verdict, sweep
 from tests.support.managed_sites import run_module
 
+pytestmark = pytest.mark.sample("none")
+
 _SCENARIOS = "tests.campaigns.simulation.management.scenarios"
 REGRESSIONS = (
     "add-local/power-berlin/9",
@@ -47,16 +49,19 @@ def test_commands_with_several_steps_are_not_left_half_done() -> None:
     assert len(results) == len(REGRESSIONS)
 
 
+@pytest.mark.suite("commands")
 @pytest.mark.slow
 def test_no_command_is_left_half_done_in_a_sample_of_its_cells() -> None:
     assert list_failures(run(Selection(sample=1))) == []
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 async def test_stored_intent_respects_what_an_operator_does_before_the_repair() -> None:
     assert await run_module(_SCENARIOS) == (0, "", "")
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name, mutant in MUTANTS.items() if not mutant.cells])
 async def test_mutant_is_caught_by_a_scenario(name: str) -> None:
@@ -65,6 +70,7 @@ async def test_mutant_is_caught_by_a_scenario(name: str) -> None:
     assert re.search(MUTANTS[name].problem, output), output
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name, mutant in MUTANTS.items() if mutant.cells])
 def test_mutant_is_caught_by_a_cell(name: str) -> None:

@@ -16,6 +16,8 @@ from tests.campaigns.simulation.management.fenced_cluster import FencedCluster
 from tests.campaigns.simulation.management.steps import Scenario, kill
 from tests.campaigns.simulation.management.world import World
 
+pytestmark = pytest.mark.sample("none")
+
 _GOOD = ScsiStatus.GOOD
 _CONFLICT = ScsiStatus.RESERVATION_CONFLICT
 _SLOW_SECONDS = DEFAULT_DEADLINE_SECONDS + 0.3
@@ -177,6 +179,7 @@ async def _interrupt_return(fault: Fault, delay_seconds: float, world: World) ->
     await _expect_writer(world, cluster, winner)
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", [Fault.KILL_BERLIN, Fault.KILL_PARIS, Fault.CUT_LINK])
 def test_arrays_agree_on_one_writer_after_a_fault_at_each_step(

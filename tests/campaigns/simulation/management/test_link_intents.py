@@ -12,6 +12,8 @@ from tests.campaigns.simulation.management.catalog_scenarios import Scenario
 from tests.campaigns.simulation.management.cell import SETTLE_SECONDS
 from tests.campaigns.simulation.management.world import MACHINES, VAULT, World
 
+pytestmark = pytest.mark.sample("none")
+
 
 def _load_setups(world: World) -> list[Setup]:
     setups = [SiteFiles(site.disk.root).load_record().setup for site in world.sites.values()]

@@ -22,6 +22,8 @@ from tests.campaigns.simulation.management.invocations import NODE
 from tests.campaigns.simulation.management.steps import SETTLE_SECONDS, Scenario
 from tests.campaigns.simulation.management.world import START_SECONDS, VAULT, World
 
+pytestmark = pytest.mark.sample("none")
+
 _LUN = 9
 
 

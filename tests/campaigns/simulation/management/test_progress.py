@@ -10,6 +10,8 @@ from target.management.commands.status_document import build_status
 from tests.campaigns.simulation.management.steps import GOOD_DATA, SIZE_BYTES, Scenario, fill
 from tests.campaigns.simulation.management.world import World
 
+pytestmark = pytest.mark.sample("none")
+
 _HALF_SECONDS = 8
 """The time for half of the data at the rate limit."""
 

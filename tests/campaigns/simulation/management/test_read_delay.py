@@ -10,6 +10,8 @@ import pytest
 from tests.campaigns.simulation.management.steps import Scenario
 from tests.campaigns.simulation.management.world import World
 
+pytestmark = pytest.mark.sample("none")
+
 type Simulate = Callable[[Scenario], None]
 
 

@@ -26,6 +26,8 @@ from tests.campaigns.simulation.management.steps import (
 )
 from tests.campaigns.simulation.management.world import World
 
+pytestmark = pytest.mark.sample("none")
+
 type Simulate = Callable[[Scenario], None]
 
 WHOLE_DISK = range(SIZE_BYTES)

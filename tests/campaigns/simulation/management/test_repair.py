@@ -19,6 +19,8 @@ from tests.campaigns.simulation.management.fenced_cluster import FencedCluster
 from tests.campaigns.simulation.management.steps import GOOD_DATA, SETTLE_SECONDS, Scenario, fill, has_data, list_advice
 from tests.campaigns.simulation.management.world import World
 
+pytestmark = pytest.mark.sample("none")
+
 _REPAIR = "pair resync db --wait --accept data:db"
 
 

@@ -3,8 +3,12 @@
 import json
 from collections.abc import Callable
 
+import pytest
+
 from tests.campaigns.simulation.management.catalog_scenarios import OTHER, Scenario
 from tests.campaigns.simulation.management.world import VAULT, World
+
+pytestmark = pytest.mark.sample("none")
 
 STEPS = (
     ("backup add log {token} --every 1h", ""),

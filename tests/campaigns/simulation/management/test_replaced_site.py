@@ -20,6 +20,8 @@ from tests.campaigns.simulation.event_loop import Process
 from tests.campaigns.simulation.management.steps import GOOD_DATA, SETTLE_SECONDS, Scenario, fill, has_data, log_in
 from tests.campaigns.simulation.management.world import ADDRESSES, World
 
+pytestmark = pytest.mark.sample("none")
+
 
 async def observe(world: World, site: str, lun: int, seen: set[tuple[bool, bytes | None]], seconds: float) -> None:
     """For ``seconds``, note whether REPORT LUNS lists ``lun``, and its page 80h. None stands for an error."""

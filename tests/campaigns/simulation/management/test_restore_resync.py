@@ -31,6 +31,8 @@ from tests.campaigns.simulation.management.steps import (
 from tests.campaigns.simulation.management.world import VAULT, World
 from tests.support.operated_array import BLOCK
 
+pytestmark = pytest.mark.sample("none")
+
 CHANGED_DATA = ((NEW_DATA[:BLOCK] + GOOD_DATA[BLOCK : 6 * REGION_BYTES]) * 3)[: len(GOOD_DATA)]
 """The data of the recovery point, with one changed block in 3 of its 16 regions."""
 FAULTS = (Fault.KILL_BERLIN, Fault.KILL_PARIS, Fault.POWER_BERLIN, Fault.POWER_PARIS, Fault.CUT_LINK)
@@ -105,6 +107,7 @@ async def abort_with_fault(name: str, fault: Fault | None, world: World) -> None
     assert await has_data(world, name, CHANGED_DATA)
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("name", VOLUMES)
 def test_fault_in_the_resync_leaves_the_point_at_both_sites(
@@ -113,6 +116,7 @@ def test_fault_in_the_resync_leaves_the_point_at_both_sites(
     simulate(partial(restore_with_fault, name, fault))
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.parametrize("fault", [None, *FAULTS])
 @pytest.mark.parametrize("name", VOLUMES)
 def test_abort_leaves_the_acknowledged_writes_at_both_sites(

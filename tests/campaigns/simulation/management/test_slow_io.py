@@ -16,6 +16,8 @@ from target.volumes.file_io import blocking_io
 from tests.campaigns.simulation.management.steps import GOOD_DATA, fill, query
 from tests.campaigns.simulation.management.world import ADDRESSES
 
+pytestmark = pytest.mark.sample("none")
+
 _DELAY_MS = 60
 _HOST = "iqn.2026-11.org.example:watched"
 _FLUSH = r".* (\S+) ms \(\S+ ms\)$"

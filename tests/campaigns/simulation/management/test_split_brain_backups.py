@@ -24,6 +24,8 @@ from tests.campaigns.simulation.management.steps import (
 )
 from tests.campaigns.simulation.management.world import MACHINES, START_SECONDS, VAULT, World
 
+pytestmark = pytest.mark.sample("none")
+
 DATA = {"berlin": NEW_DATA, "paris": b"p" * SIZE_BYTES}
 
 

@@ -4,6 +4,8 @@ import pytest
 
 from tests.campaigns.simulation.management.sweep import Selection, Verdict, sweep
 
+pytestmark = pytest.mark.sample("none")
+
 REGRESSIONS = (
     # QEMU's writes at paris are in flight during the handover.
     "active-berlin-witness-calm-paris/lose-witness/1",
@@ -31,6 +33,7 @@ def test_faults_that_once_stranded_a_group_need_no_excuse() -> None:
     assert list_problems(Selection(REGRESSIONS, are_stops=True), {Verdict.SERVED}) == []
 
 
+@pytest.mark.suite("campaigns")
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["active", "passive", "quorum"])
 def test_hosts_are_served_in_a_sample_of_the_cells(mode: str) -> None:

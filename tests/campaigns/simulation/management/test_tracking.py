@@ -13,6 +13,8 @@ from tests.campaigns.simulation.management.mutants import Mutant
 from tests.campaigns.simulation.management.tracking_scenarios import SCENARIOS, Scenario
 from tests.campaigns.simulation.management.world import World
 
+pytestmark = pytest.mark.sample("none")
+
 _MUTANTS = {
     "write-in-flight-untracked": (
         Mutant(ExtentLock, "list_locked", lambda lock: [], "the point is not exact"),

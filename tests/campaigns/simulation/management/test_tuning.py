@@ -15,6 +15,8 @@ from target.runtime.pacer import PacedJob
 from tests.campaigns.simulation.management.steps import BAD_DATA, GOOD_DATA, NEW_DATA, SETTLE_SECONDS, Scenario, fill
 from tests.campaigns.simulation.management.world import VAULT, World
 
+pytestmark = pytest.mark.sample("none")
+
 
 async def read_tuning(world: World, name: str, site: str = "berlin") -> dict[str, object]:
     volumes = json.loads(await world.must("volume list --json", site))["volumes"]

@@ -15,6 +15,8 @@ from tests.support.operated_array import BLOCK, sense_of, until_protected
 from tests.support.witness_process import WitnessProcess
 from tests.support.witnesses import each_witness  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.sample("none")
+
 DEADLINE = 60.0
 FROM_A, FROM_B, AFTER, FENCED = (text.ljust(BLOCK) for text in (b"from a", b"from b", b"after", b"fenced"))
 
@@ -59,6 +61,7 @@ async def assert_has_taken_over(array: ArrayUnderTest) -> None:
     assert bytes((await array.read(0, 0, 3)).data_in) == FROM_A + FROM_B + AFTER
 
 
+@pytest.mark.sample("all")
 async def test_s_vol_takes_over_after_kill_9_of_the_p_vol_array(arrays: HandWrittenSites) -> None:
     await arrays.a.kill()
     await assert_has_taken_over(arrays.b)

@@ -28,6 +28,8 @@ from tests.support.configuration import parse_config
 from tests.support.hand_written_sites import SERIALS, ArrayUnderTest, HandWrittenSites
 from tests.support.operated_array import BLOCK
 
+pytestmark = pytest.mark.sample("none")
+
 ANSWER_SECONDS = 8.0
 PAIR = PairSpec("data", fence="never")
 VOLUMES = (PAIR, PairSpec("local", is_paired=False))

@@ -26,6 +26,8 @@ from tests.support.link_certificates import Authority
 from tests.support.witness_process import EtcdProcess
 from tests.support.witnesses import enable_authentication
 
+pytestmark = pytest.mark.sample("none")
+
 
 @pytest.fixture
 async def stack() -> AsyncIterator[AsyncExitStack]:

@@ -25,6 +25,8 @@ from tests.support.link_certificates import Authority
 from tests.support.witness_process import EtcdProcess, SecureWitnessProcess, WitnessProcess
 from tests.support.witnesses import enable_authentication
 
+pytestmark = pytest.mark.sample("none")
+
 type Document = dict[str, Any]
 INVALID_ARGUMENT = 3
 
@@ -104,6 +106,7 @@ async def post(witness: Witness, path: str, body: str | Document) -> tuple[int, 
         return response.status, await response.text()
 
 
+@pytest.mark.sample("all")
 async def test_replace_and_create_apply_only_if_their_condition_holds(store: Etcd) -> None:
     assert await store.read("mark") is None
     assert await store.compare_and_swap("mark", "1", "2") is None

@@ -29,6 +29,8 @@ from target.testing.harness.waiting import wait_until
 from tests.support.idle_clients import idle_http_clients
 from tests.support.witness_process import SecureWitnessProcess
 
+pytestmark = pytest.mark.sample("none")
+
 DEADLINE = 30.0
 LOGIN = b"POST /v3/auth/authenticate HTTP/1.0\r\n"
 RANGE = b"POST /v3/kv/range HTTP/1.0\r\n"

@@ -25,6 +25,8 @@ from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 from tests.support.health_waits import wait_for_output
 from tests.support.witness_process import EtcdProcess, WitnessProcess
 
+pytestmark = pytest.mark.sample("none")
+
 FORCED_TAKEOVER = "cci", "horctakeover", "data0", "--force", "--yes-i-know", "data0"
 
 

@@ -15,6 +15,8 @@ from target.testing.harness.waiting import wait_until
 from target.testing.linux import contain, network
 from target.testing.linux.fetch import fetch_guest
 
+pytestmark = pytest.mark.sample("none")
+
 OWNER = """
 import time
 from pairvol.testing import LinuxNetwork

@@ -16,6 +16,8 @@ from target.testing.linux.cache import GuestUnavailable, build_once
 from target.testing.linux.fetch import fetch_guest
 from target.testing.linux.guest import Guest
 
+pytestmark = pytest.mark.sample("none")
+
 
 @pytest.fixture(autouse=True)
 def _empty_cache(tmp_path, monkeypatch):

@@ -1,9 +1,13 @@
 """The addresses that a Linux host may reach, and the names that it knows."""
 
+import pytest
+
 from storage_model.options.address import Address
 from target.emulator.storage_network import get_alias
 from target.testing.addresses import publishing
 from target.testing.linux.routes import Routes
+
+pytestmark = pytest.mark.sample("none")
 
 HOSTS = {"alpha": "10.0.2.101", "beta": "10.0.2.102"}
 

@@ -10,6 +10,8 @@ import termios
 
 import pytest
 
+pytestmark = pytest.mark.sample("none")
+
 RUN = [sys.executable, "-m", "target", "run"]
 SECONDS = 180
 CACHE_HOME = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")

@@ -19,6 +19,8 @@ from tests.support.backups import small_file_system
 from tests.support.disk_user import GOOD, DiskUser
 from tests.support.management import manage
 
+pytestmark = pytest.mark.sample("none")
+
 MIB = 1 << 20
 SIZE = 8 * MIB + 512
 X = b"x" * 4096

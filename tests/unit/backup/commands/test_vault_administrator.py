@@ -8,6 +8,8 @@ from storage_model.errors import UserError
 from target.backup.lookup import connect, require_vault
 from target.backup.service import BackupService
 
+pytestmark = pytest.mark.sample("one case")
+
 
 def make_context(*, is_local: bool, has_peer: bool) -> MagicMock:
     context = MagicMock(is_local=is_local, array=MagicMock(peer=object() if has_peer else None))

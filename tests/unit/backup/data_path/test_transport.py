@@ -27,6 +27,8 @@ from target.network.tls import create_context
 from target.testing.harness.processes import free_port
 from tests.support.vault_bench import VaultBench
 
+pytestmark = pytest.mark.sample("one case")
+
 _SECRET = b"secret"
 _MAX_CLIENTS = 40
 

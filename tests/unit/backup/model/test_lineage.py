@@ -13,6 +13,8 @@ from target.backup.model.protocol import Provenance, RecoveryPoint, Sender, Volu
 from target.catalog.periods import DAY_SECONDS
 from target.catalog.retention import Retention
 
+pytestmark = pytest.mark.sample("one case")
+
 RESTORED = make_restored_wwid("5" * 32)
 RENEWED = "renewed"
 """The WWID under which a replica has kept the data that it had as "w"."""

@@ -22,6 +22,8 @@ from target.runtime.pacer import Pacer
 from tests.support.snapshot_storage import Bench
 from tests.support.vault_bench import VaultBench
 
+pytestmark = pytest.mark.sample("none")
+
 EVERY = 300
 _START = 1_800_000_000 + EVERY // 2
 """A Unix time in the middle of a period."""
@@ -108,6 +110,7 @@ async def site(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
     await site.scheduler.stop()
 
 
+@pytest.mark.sample("one case")
 async def test_schedule_runs_at_the_start_of_each_period(site: Site) -> None:
     assert [await site.count_runs(each) for each in (EVERY // 2 - 6, 2, 3 * EVERY)] == [0, 1, 3]
 

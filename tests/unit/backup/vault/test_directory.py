@@ -16,6 +16,8 @@ from target.backup.vault.copied_vault import CopiedVault
 from target.backup.vault.directory import VaultDirectory
 from target.volumes.linux.file_system import punch_hole
 
+pytestmark = pytest.mark.sample("one case")
+
 _DATA = b"\1" * (2 * REGION_BYTES)
 
 

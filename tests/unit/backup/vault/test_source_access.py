@@ -27,6 +27,8 @@ from target.catalog.retention import Retention
 from tests.support.snapshot_storage import block
 from tests.support.vault_bench import SHAPE, VaultBench
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.fixture
 async def bench() -> VaultBench:

@@ -39,6 +39,8 @@ from tests.support.snapshot_storage import SIZE_BYTES
 from tests.support.vault_bench import SHAPE, SMALL_NODE_BYTES, VaultBench, as_image, count_slots, count_used, scale_down
 from tests.support.virtual_time import until_idle
 
+pytestmark = pytest.mark.sample("one case")
+
 _CHANGES = ((1, 2, 3), (0,), (0, 1), (0,))
 """The regions that change before each point. All points share the regions 2 and 3, and the last two the region 1."""
 _REGION_2 = {"v": ((2 * REGION_BYTES, REGION_BYTES),)}
@@ -184,6 +186,7 @@ async def test_damage_that_is_found_during_a_transfer_reaches_no_new_point(histo
     await history.check_exact()
 
 
+@pytest.mark.sample("none")
 async def test_loss_of_any_one_file_of_metadata_costs_nothing_and_is_repaired(history: History) -> None:
     before = {path: bytes(data) for path, data in history.files.contents.items()}
     for path in (each for each in before if not each.endswith(".data") and "/policy." not in each):
@@ -201,6 +204,7 @@ async def test_scrub_repairs_a_lost_copy_of_the_policy(history: History) -> None
     assert history.files.contents["v/policy.a"] == before
 
 
+@pytest.mark.sample("none")
 async def test_loss_of_any_pack_is_listed_exactly_and_the_next_point_is_intact() -> None:
     for index in count():
         history = await History().fill()
@@ -439,6 +443,7 @@ async def crash_during_deletion(history: History, ids: list[str], step: int) -> 
     return has_crashed
 
 
+@pytest.mark.sample("none")
 @pytest.mark.parametrize("indexes", [(1, 2), (3,), (0, 1, 2, 3)])
 async def test_power_loss_during_a_deletion_harms_no_point_and_leaks_no_space(indexes: tuple[int, ...]) -> None:
     for step in count():

@@ -22,6 +22,8 @@ from target.scsi.unit.limits import default_limits
 from tests.support.campaigns import examples
 from tests.support.iscsi_driver import NAMES, Driver, good
 
+pytestmark = pytest.mark.sample("one case")
+
 DISK = DiskProperties(block_length=512, block_count=64, limits=default_limits(512, 512, is_thin=True, is_atomic=True))
 LOGIN = pdus.LoginRequestPdu(transit=True, csg=1, nsg=3, data=format_text({**NAMES, "InitialR2T": "No"}))
 ACCEPTED = pdus.LoginResponsePdu(transit=True, csg=1, nsg=3, max_cmd_sn=9999, data=b"InitialR2T=No\0")

@@ -5,6 +5,8 @@ import pytest
 from storage_model.errors import UserError
 from target.emulator.device_profiles.dumps import read_dump
 
+pytestmark = pytest.mark.sample("one case")
+
 INQUIRY = bytes.fromhex("00 00 06 12 1f 10 00 02") + b"ACME #1 Array 9000      0100"
 SG_INQ = """\
  00     00 00 06 12 1f 10 00 02  41 43 4d 45 20 23 31 20    ........ACME #1

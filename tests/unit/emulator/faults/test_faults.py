@@ -15,6 +15,8 @@ from target.emulator.faults.syntax import parse_fault, parse_faults, parse_unit_
 from target.scsi.commands.table import COMMAND_ROWS
 from target.scsi.unit.command_row import DataDirection
 
+pytestmark = pytest.mark.sample("one case")
+
 READ_10 = identify_command(bytes([0x28, 0]))
 HOST_A = "iqn.2026-11.org.example:a"
 

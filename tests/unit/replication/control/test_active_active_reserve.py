@@ -27,6 +27,8 @@ from tests.support.two_sites.reserving_hosts import (
     host,
 )
 
+pytestmark = pytest.mark.sample("one case")
+
 READ_KEYS = bytes.fromhex("5e0000000000000fff")
 
 

@@ -14,6 +14,8 @@ from tests.support.two_sites.array import Site, sleep
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair
 from tests.support.two_sites.reserving_hosts import GOOD, Host, check_reservation_updates, host
 
+pytestmark = pytest.mark.sample("one case")
+
 LOST = TaskOutcome(ScsiStatus.TASK_ABORTED)
 STREAM_SECONDS = 0.08
 

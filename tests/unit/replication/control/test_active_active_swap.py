@@ -22,6 +22,8 @@ from tests.support.two_sites.link import answers_proposal, is_type
 from tests.support.two_sites.pairs import ActiveActive, Group, active_active_pair, refusal
 from tests.support.virtual_time import until_idle
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.fixture
 async def pair() -> AsyncIterator[ActiveActive]:

@@ -25,6 +25,8 @@ from tests.support.two_sites.array import BLOCK, Site
 from tests.support.two_sites.pairs import ActiveActive, Pair, active_active_pair
 from tests.support.two_sites.reserving_hosts import CONFLICT, GOOD, PATH_UNAVAILABLE, Answer, Host, host
 
+pytestmark = pytest.mark.sample("one case")
+
 PATH_FAILURES = {(2, 0x0400), (2, 0x0403), (2, 0x040B), (2, 0x040C)}
 """The sense codes after which Linux fails a command at once, so that dm-multipath retries it on another path."""
 C = OperationCode

@@ -24,6 +24,8 @@ from tests.support.two_sites.array import Site
 from tests.support.two_sites.pairs import Pair, active_active_pair
 from tests.support.two_sites.reserving_hosts import Host
 
+pytestmark = pytest.mark.sample("one case")
+
 REPORT = build_command("REPORT TARGET PORT GROUPS", read=4096).cdb
 STATE_CHANGED = 0x2A06
 TAGS = {"a": 1, "b": 2}

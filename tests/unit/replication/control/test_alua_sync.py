@@ -8,6 +8,8 @@ from storage_model.standards.scsi_target_port_groups import AccessState, StatusC
 from target.replication.control.alua_sync import AluaSync
 from target.scsi.unit.alua import TargetPortGroups
 
+pytestmark = pytest.mark.sample("one case")
+
 
 class Array:
     """One array, whose frames are delivered to its peer synchronously."""

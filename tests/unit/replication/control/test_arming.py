@@ -18,6 +18,8 @@ from tests.support.two_sites.array import BLOCK, block, sleep
 from tests.support.two_sites.cluster import Host, QuorumGroup
 from tests.support.two_sites.link import is_type
 
+pytestmark = pytest.mark.sample("one case")
+
 RESETS = (TaskFunction.LOGICAL_UNIT_RESET, TaskFunction.TARGET_WARM_RESET, TaskFunction.TARGET_COLD_RESET)
 at_either_site = pytest.mark.parametrize("site", "ab")
 

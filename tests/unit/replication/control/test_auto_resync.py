@@ -14,6 +14,8 @@ from tests.support.two_sites.array import Site, no_delay
 from tests.support.two_sites.link import answers_proposal, is_type
 from tests.support.two_sites.pairs import Group, Pair, refusal
 
+pytestmark = pytest.mark.sample("one case")
+
 
 def enable_auto_resync(*sites: Site) -> None:
     """Enable automatic resync without backoff. Call again after a restart, which creates a new group."""

@@ -10,6 +10,8 @@ from storage_model.protocol.link_frames import FrameType
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Pair, refusal
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.mark.parametrize("requester", ["a", "b"])
 @pytest.mark.parametrize("busy", ["a", "b"])

@@ -21,6 +21,8 @@ from tests.support.two_sites.array import Site
 from tests.support.two_sites.link import answers_proposal, is_type
 from tests.support.two_sites.pairs import Pair, refusal
 
+pytestmark = pytest.mark.sample("one case")
+
 
 async def refused_write(site: Site, lba: int = 0) -> bool:
     try:

@@ -17,6 +17,8 @@ from tests.support.two_sites.array import Site
 from tests.support.two_sites.link import answers_proposal, is_type
 from tests.support.two_sites.pairs import Pair, refusal
 
+pytestmark = pytest.mark.sample("one case")
+
 
 async def restart(site: Site) -> None:
     await site.crash()

@@ -20,6 +20,8 @@ from tests.support.two_sites.hosts import reserve, write
 from tests.support.two_sites.pairs import ActiveActive
 from tests.support.two_sites.reserving_hosts import GOOD, Host, host
 
+pytestmark = pytest.mark.sample("one case")
+
 SITES = pytest.mark.parametrize("name", ["a", "b"])
 
 

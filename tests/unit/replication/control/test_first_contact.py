@@ -19,6 +19,8 @@ from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import sleep
 from tests.support.two_sites.pairs import Pair, refusal
 
+pytestmark = pytest.mark.sample("one case")
+
 
 class Keys(NoWitness):
     def __init__(self) -> None:

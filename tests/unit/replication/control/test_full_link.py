@@ -21,6 +21,8 @@ from tests.support.two_sites.array import BLOCK, Site, block
 from tests.support.two_sites.hosts import execute
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.fixture
 async def pair() -> AsyncIterator[ActiveActive]:

@@ -15,6 +15,8 @@ from tests.support.two_sites.array import Site
 from tests.support.two_sites.link import answers_proposal, is_type, when_exhausted
 from tests.support.two_sites.pairs import Group, refusal
 
+pytestmark = pytest.mark.sample("one case")
+
 PAIRS = ("data", "index", "log")
 
 

@@ -14,6 +14,8 @@ from tests.support.two_sites.link import answers_proposal, is_type, when_exhaust
 from tests.support.two_sites.pairs import Group, refusal
 from tests.support.two_sites.reserving_hosts import GOOD, host
 
+pytestmark = pytest.mark.sample("one case")
+
 PAIRS = {"data": False, "log": False, "quorum": True}
 SMPL = {(PairRole.SMPL, PairState.SMPL)}
 CHANGES = pytest.mark.parametrize("verb", [PairVerb.CREATE, PairVerb.DELETE])

@@ -13,6 +13,8 @@ from tests.support.two_sites.array import Array, Site
 from tests.support.two_sites.hosts import read, write, write_with_retry
 from tests.support.two_sites.pairs import GROUP, Group, refusal
 
+pytestmark = pytest.mark.sample("one case")
+
 OLD = ("data", "log")
 
 

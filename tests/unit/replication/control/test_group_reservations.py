@@ -25,6 +25,8 @@ from tests.support.two_sites.reserving_hosts import (
     host,
 )
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @dataclass
 class Volume:

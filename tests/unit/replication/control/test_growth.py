@@ -19,6 +19,8 @@ from tests.support.two_sites.hosts import read, reserve, write
 from tests.support.two_sites.link import answers_proposal, is_type
 from tests.support.two_sites.pairs import ActiveActive, Pair, active_active_pair, refusal
 
+pytestmark = pytest.mark.sample("one case")
+
 OLD = REGIONS * REGION_BYTES
 NEW = OLD + 40 * REGION_BYTES + BLOCK
 LAST = NEW // BLOCK - 1

@@ -20,6 +20,8 @@ from tests.support.two_sites.hosts import execute, write
 from tests.support.two_sites.pairs import ActiveActive
 from tests.support.two_sites.reserving_hosts import GOOD, host
 
+pytestmark = pytest.mark.sample("one case")
+
 COUNT = (256 << 10) // BLOCK
 LAST = COUNT - 1
 SITES = pytest.mark.parametrize("name", ["a", "b"])

@@ -18,6 +18,8 @@ from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Pair, active_active_pair
 from tests.support.two_sites.reserving_hosts import Host, host
 
+pytestmark = pytest.mark.sample("one case")
+
 PARAMETERS_CHANGED = 0x2A01
 RESET = 0x2903
 BUS_RESET = 0x2902

@@ -19,6 +19,8 @@ from storage_model.volume import VolumeError
 from tests.support.two_sites.array import Site
 from tests.support.two_sites.pairs import Pair
 
+pytestmark = pytest.mark.sample("one case")
+
 STEPS = 30
 LBAS = (0, 1, 200, 900)
 

@@ -33,6 +33,8 @@ from tests.support.two_sites.reserving_hosts import (
     watch,
 )
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @dataclass
 class Setting:

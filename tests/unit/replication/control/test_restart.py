@@ -24,6 +24,8 @@ from tests.support.two_sites.hosts import execute, read, write
 from tests.support.two_sites.link import is_type, when_exhausted
 from tests.support.two_sites.pairs import Group, Pair, refusal
 
+pytestmark = pytest.mark.sample("one case")
+
 TIEBREAK_SECONDS = 5
 in_every_mode = pytest.mark.parametrize("mode", ["manual", "auto-failover", "active-active"])
 with_auto_failover = pytest.mark.parametrize("mode", ["auto-failover", "active-active"])

@@ -15,6 +15,8 @@ from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import sleep
 from tests.support.two_sites.pairs import Pair
 
+pytestmark = pytest.mark.sample("one case")
+
 
 class Timer:
     """A clock that a test sets, and a sleep function that records its delays and returns almost at once."""

@@ -15,6 +15,8 @@ from tests.support.two_sites.cluster import QuorumGroup
 from tests.support.two_sites.hosts import write
 from tests.support.two_sites.pairs import Group
 
+pytestmark = pytest.mark.sample("one case")
+
 FAULT_SECONDS = 10
 
 

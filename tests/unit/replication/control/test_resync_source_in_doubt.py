@@ -10,6 +10,8 @@ from storage_model.volume import NotReady
 from tests.support.two_sites.link import answers_proposal, is_type
 from tests.support.two_sites.pairs import Group, Pair, refusal
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.mark.parametrize("lost", ["proposal", "answer"])
 @pytest.mark.parametrize("state", [PairState.PSUS, PairState.PSUE])

@@ -10,6 +10,8 @@ from storage_model.volume import InTransition
 from target.replication.replica import divergence, record_changes
 from tests.support.two_sites.pairs import Pair
 
+pytestmark = pytest.mark.sample("one case")
+
 
 class PairWithWwid(Pair):
     def __init__(self, *, quorum: bool = False) -> None:

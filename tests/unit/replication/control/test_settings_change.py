@@ -20,6 +20,8 @@ from tests.support.two_sites.hosts import execute, read, reserve, write, write_w
 from tests.support.two_sites.link import answers_proposal, is_type
 from tests.support.two_sites.pairs import ActiveActive, InMemorySites, Pair
 
+pytestmark = pytest.mark.sample("one case")
+
 _SEEK_TO_START = build_command("REZERO UNIT").cdb
 
 

@@ -12,6 +12,8 @@ from target.events.summary import summarize
 from tests.support.two_sites.hosts import reserve, write
 from tests.support.two_sites.pairs import Pair, active_active_pair, refusal
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.fixture(autouse=True)
 def _log_info(caplog: pytest.LogCaptureFixture) -> None:

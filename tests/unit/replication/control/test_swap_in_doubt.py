@@ -19,6 +19,8 @@ from tests.support.two_sites.array import Site
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Group, Pair, refusal
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.fixture
 async def pair() -> AsyncIterator[Pair]:

@@ -17,6 +17,8 @@ from tests.support.two_sites.cache_modes import in_both_cache_modes
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Pair, refusal
 
+pytestmark = pytest.mark.sample("one case")
+
 # Writes
 
 

@@ -16,6 +16,8 @@ from tests.support.two_sites.array import BLOCK, Site
 from tests.support.two_sites.hosts import execute
 from tests.support.two_sites.pairs import ActiveActive
 
+pytestmark = pytest.mark.sample("one case")
+
 WRITE_ATOMIC = build_command("WRITE ATOMIC(16)", lba=8, blocks=2).cdb
 DATA = b"n" * 2 * BLOCK
 

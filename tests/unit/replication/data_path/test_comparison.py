@@ -19,6 +19,8 @@ from tests.support.two_sites.array import BLOCK, REGIONS, Site, sleep
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Pair
 
+pytestmark = pytest.mark.sample("one case")
+
 SIZE = REGIONS * REGION_BYTES
 SCATTERED = (0, 3 * REGION_BYTES + BLOCK_BYTES, 3 * REGION_BYTES + 9 * BLOCK_BYTES, SIZE - BLOCK_BYTES)
 HOLE = 5 * REGION_BYTES

@@ -19,6 +19,8 @@ from tests.support.two_sites.array import BLOCK, Site, block
 from tests.support.two_sites.hosts import execute
 from tests.support.two_sites.pairs import ActiveActive
 
+pytestmark = pytest.mark.sample("one case")
+
 
 async def _started(*, leased: bool) -> ActiveActive:
     pair = ActiveActive()

@@ -13,6 +13,8 @@ from storage_model.protocol.pair_json import pair_as_json
 from tests.support.two_sites.array import REGIONS, Site
 from tests.support.two_sites.pairs import Pair
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.fixture
 async def pair() -> AsyncIterator[Pair]:

@@ -22,6 +22,8 @@ from tests.support.two_sites.array import BLOCK, REGIONS, Site
 from tests.support.two_sites.pairs import Pair, active_active_pair
 from tests.support.two_sites.reserving_hosts import host
 
+pytestmark = pytest.mark.sample("one case")
+
 REGION_BLOCKS = REGION_BYTES // BLOCK
 BLOCKS = REGIONS * REGION_BLOCKS
 ALL = list(range(REGIONS))

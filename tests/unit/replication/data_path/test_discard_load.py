@@ -18,6 +18,8 @@ from tests.support.two_sites.array import BLOCK, REGIONS
 from tests.support.two_sites.pairs import Pair
 from tests.support.two_sites.reserving_hosts import host
 
+pytestmark = pytest.mark.sample("one case")
+
 PIECE_BYTES = 2 * REGION_BYTES
 COMMANDS = 4
 COMMAND_BLOCKS = REGIONS // COMMANDS * REGION_BYTES // BLOCK

@@ -23,6 +23,8 @@ from tests.support.two_sites.cache_modes import in_both_cache_modes
 from tests.support.two_sites.hosts import execute, read
 from tests.support.two_sites.pairs import ActiveActive
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.fixture
 async def pair(is_cached: bool) -> AsyncIterator[ActiveActive]:

@@ -22,6 +22,8 @@ from tests.support.two_sites.hosts import execute, write
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import ActiveActive
 
+pytestmark = pytest.mark.sample("one case")
+
 LONG_BLOCKS = 5 * MIN_WINDOW_BYTES // BLOCK + 1
 WRITES = {
     "one block": (write_cdb(3), 1),

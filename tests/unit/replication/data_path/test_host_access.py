@@ -21,6 +21,8 @@ from tests.support.two_sites.link import answers_proposal, is_type
 from tests.support.two_sites.pairs import Pair, refusal
 from tests.support.two_sites.reserving_hosts import host
 
+pytestmark = pytest.mark.sample("one case")
+
 type Step = Callable[[Pair], Awaitable[object]]
 
 GOOD = "good"

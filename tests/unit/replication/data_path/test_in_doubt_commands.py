@@ -21,6 +21,8 @@ from tests.support.two_sites.link import Condition, is_type
 from tests.support.two_sites.pairs import ActiveActive, Pair, active_active_pair
 from tests.support.two_sites.reserving_hosts import GOOD, Answer, Host, host
 
+pytestmark = pytest.mark.sample("one case")
+
 COMPARE_AND_WRITE = build_command("COMPARE AND WRITE", blocks=1).cdb
 ORWRITE = build_command("ORWRITE(16)", blocks=1).cdb
 

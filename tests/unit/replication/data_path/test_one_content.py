@@ -21,6 +21,8 @@ from tests.support.two_sites.array import BLOCK, block
 from tests.support.two_sites.hosts import execute, read, write
 from tests.support.two_sites.pairs import Group, Pair, active_active_pair, refusal
 
+pytestmark = pytest.mark.sample("one case")
+
 GOOD = ScsiStatus.GOOD
 NO_DATA = (2, 0x0400)
 STANDBY = (2, 0x040B)

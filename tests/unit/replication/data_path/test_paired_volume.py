@@ -20,6 +20,8 @@ from tests.support.two_sites.cache_modes import in_both_cache_modes, with_write_
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Pair
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.fixture
 async def pair(is_cached: bool) -> AsyncIterator[Pair]:

@@ -15,6 +15,8 @@ from tests.support.two_sites.array import BLOCK, Site, block
 from tests.support.two_sites.hosts import write
 from tests.support.two_sites.pairs import ActiveActive
 
+pytestmark = pytest.mark.sample("one case")
+
 
 class ColdDisk(FakeDisk):
     """A disk whose odd blocks are not cached. The test completes their reads."""

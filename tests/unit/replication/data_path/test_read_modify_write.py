@@ -18,6 +18,8 @@ from tests.support.two_sites.array import block
 from tests.support.two_sites.pairs import Pair
 from tests.support.two_sites.reserving_hosts import GOOD, Host, host
 
+pytestmark = pytest.mark.sample("one case")
+
 MISCOMPARE = (0xE, 0x1D00)
 PROTECTED = (7, 0x2700)
 ABORTED = (0xB, 0x0000)

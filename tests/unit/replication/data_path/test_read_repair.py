@@ -11,6 +11,8 @@ from target.replication.replica import record_changes
 from tests.support.two_sites.array import BLOCK, REGIONS, block
 from tests.support.two_sites.pairs import Pair
 
+pytestmark = pytest.mark.sample("one case")
+
 PAGE_BYTES = 4096
 BAD_OFFSET = REGION_BYTES + PAGE_BYTES
 LAST_OFFSET = (REGIONS - 1) * REGION_BYTES

@@ -18,6 +18,8 @@ from tests.support.two_sites.array import BLOCK, block
 from tests.support.two_sites.hosts import execute, read, write
 from tests.support.two_sites.pairs import ActiveActive
 
+pytestmark = pytest.mark.sample("one case")
+
 LBA = 1 << 10
 """A block that the resync does not copy."""
 READ = read_cdb(LBA)

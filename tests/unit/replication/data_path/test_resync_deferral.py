@@ -19,6 +19,8 @@ from tests.support.two_sites.array import BLOCK, block
 from tests.support.two_sites.cache_modes import in_both_cache_modes
 from tests.support.two_sites.pairs import ActiveActive, Pair
 
+pytestmark = pytest.mark.sample("one case")
+
 PER_REGION = REGION_BYTES // BLOCK
 PENDING = 2 * PER_REGION
 """The first block of the only region that is out of sync."""

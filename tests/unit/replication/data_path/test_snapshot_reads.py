@@ -12,6 +12,8 @@ from tests.support.two_sites.array import BLOCK, Site
 from tests.support.two_sites.hosts import execute
 from tests.support.two_sites.pairs import Pair, active_active_pair
 
+pytestmark = pytest.mark.sample("one case")
+
 BAD_LBA = 8
 
 

@@ -13,6 +13,8 @@ from tests.support.two_sites.array import BLOCK, Site, block, has_locked_range
 from tests.support.two_sites.cache_modes import in_both_cache_modes
 from tests.support.two_sites.pairs import Pair
 
+pytestmark = pytest.mark.sample("one case")
+
 OFFSETS = REGION_BYTES, 5 * REGION_BYTES
 
 

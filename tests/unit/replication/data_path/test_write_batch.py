@@ -20,6 +20,8 @@ from tests.support.plain_write import submit_write
 from tests.support.two_sites.array import BLOCK, block, has_locked_range
 from tests.support.two_sites.pairs import Pair
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.fixture
 async def pair() -> AsyncIterator[Pair]:

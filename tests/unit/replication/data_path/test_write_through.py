@@ -24,6 +24,8 @@ from tests.support.two_sites.hosts import execute, write, write_with_retry
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import ActiveActive, Pair
 
+pytestmark = pytest.mark.sample("one case")
+
 LBA = 5
 CHANGES = {
     "WRITE": (write_cdb(LBA), block("new")),

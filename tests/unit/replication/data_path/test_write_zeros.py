@@ -16,6 +16,8 @@ from tests.support.two_sites.array import BLOCK, REGIONS, Site
 from tests.support.two_sites.hosts import execute
 from tests.support.two_sites.pairs import Pair
 
+pytestmark = pytest.mark.sample("one case")
+
 SIZE_BYTES = REGIONS * REGION_BYTES
 OLD = b"o" * REGION_BYTES
 ZEROED = OLD[:BLOCK].ljust(SIZE_BYTES, b"\0")

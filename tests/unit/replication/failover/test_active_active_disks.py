@@ -22,6 +22,8 @@ from tests.support.two_sites.cache_modes import in_both_cache_modes, with_write_
 from tests.support.two_sites.hosts import execute, read, write, write_with_retry
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair, refusal
 
+pytestmark = pytest.mark.sample("one case")
+
 
 def expire_watchdog(site: Site) -> None:
     """Tick the disk watchdog until it times out."""

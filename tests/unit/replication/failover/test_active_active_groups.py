@@ -15,6 +15,8 @@ from tests.support.two_sites.array import Array, Site
 from tests.support.two_sites.hosts import read, write_with_retry
 from tests.support.two_sites.pairs import Group
 
+pytestmark = pytest.mark.sample("one case")
+
 
 class ActiveActiveGroup(Group):
     """A group of the active/active pairs "data", "index" and "log"."""

@@ -17,6 +17,8 @@ from tests.support.two_sites.array import block
 from tests.support.two_sites.hosts import execute, read, reserve, write
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair
 
+pytestmark = pytest.mark.sample("one case")
+
 _REGISTER = pr_out_cdb(PrOutAction.REGISTER)
 _RESERVE = pr_out_cdb(PrOutAction.RESERVE, ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY)
 _PREEMPT_AND_ABORT = pr_out_cdb(PrOutAction.PREEMPT_AND_ABORT, ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY)

@@ -19,6 +19,8 @@ from tests.support.two_sites.cache_modes import in_both_cache_modes, with_write_
 from tests.support.two_sites.hosts import read, write, write_with_retry
 from tests.support.two_sites.pairs import ActiveActive
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.fixture
 def idle_seconds() -> float:

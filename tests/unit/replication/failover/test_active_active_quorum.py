@@ -18,6 +18,8 @@ from tests.support.two_sites.hosts import execute, read, release, reserve, write
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair
 
+pytestmark = pytest.mark.sample("one case")
+
 SITES = pytest.mark.parametrize("names", ["ab", "ba"], ids=["owner at the P-VOL", "owner at the S-VOL"])
 
 

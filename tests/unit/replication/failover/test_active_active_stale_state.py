@@ -17,6 +17,8 @@ from tests.support.two_sites.hosts import read, reserve, write
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair
 from tests.support.two_sites.reserving_hosts import CONFLICT, GOOD, NOT_CURRENT, Host, host
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.fixture
 async def quorum() -> AsyncIterator[ActiveActive]:

@@ -10,6 +10,8 @@ from storage_model.pair.tiebreak import is_p_vol_arbiter
 from storage_model.pair.timeouts import ARBITER_MAX_FAILED_POLLS
 from target.replication.failover.arbiter_selection import ArbiterSelection
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @dataclass
 class Witness:

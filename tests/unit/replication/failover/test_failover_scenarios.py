@@ -13,6 +13,8 @@ from tests.support.two_sites.array import Site, block, sleep
 from tests.support.two_sites.hosts import execute, read
 from tests.support.two_sites.pairs import ActiveActive
 
+pytestmark = pytest.mark.sample("one case")
+
 _RETRY_SECONDS = 1.0
 ROWS = page("target/docs/replication.md").table("events, in order", "array that serves hosts")
 

@@ -18,6 +18,8 @@ from tests.support.two_sites.hosts import read, write
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import ActiveActive, refusal
 
+pytestmark = pytest.mark.sample("one case")
+
 WWID = "a" * 32
 
 

@@ -17,6 +17,8 @@ from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Pair, refusal
 from tests.support.two_sites.reserving_hosts import Answer, Host
 
+pytestmark = pytest.mark.sample("one case")
+
 AFTER = StatusFlag.SUPERSEDED | StatusFlag.PEER_SUPERSEDED | StatusFlag.SPLIT_BRAIN
 
 

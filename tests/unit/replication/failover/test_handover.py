@@ -19,6 +19,8 @@ from tests.support.two_sites.cache_modes import with_write_cache
 from tests.support.two_sites.hosts import execute, read, write, write_with_retry
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair, refusal
 
+pytestmark = pytest.mark.sample("one case")
+
 
 def _is_proposal(frame: Frame) -> bool:
     return frame.type is FrameType.PROPOSE

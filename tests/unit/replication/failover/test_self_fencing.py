@@ -25,6 +25,8 @@ from tests.support.two_sites.array import Site, block, sleep
 from tests.support.two_sites.hosts import execute, read, write, write_with_retry
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair
 
+pytestmark = pytest.mark.sample("one case")
+
 _REGISTER = pr_out_cdb(PrOutAction.REGISTER_AND_IGNORE_EXISTING_KEY), bytes(8) + (7).to_bytes(8) + bytes(8)
 
 

@@ -6,6 +6,8 @@ from storage_model.pair.timeouts import WITNESS_MAX_BLOCKED_ENROLMENTS
 from target.replication.failover.enrolment import EnrolmentCheck
 from tests.support.two_sites.pairs import active_active_pair
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.mark.parametrize("is_linked", [True, False])
 async def test_unconnected_pair_is_fenced_only_if_the_link_is_up(is_linked: bool) -> None:

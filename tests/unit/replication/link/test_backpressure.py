@@ -13,6 +13,8 @@ from target.replication.link.interface import LinkDown
 from target.testing.harness.waiting import wait_until
 from tests.support.link_ends import MEBIBYTE, End, certificates, two_ends
 
+pytestmark = pytest.mark.sample("one case")
+
 LIMIT = 2 * MEBIBYTE
 
 

@@ -24,6 +24,8 @@ from target.testing.harness.waiting import wait_until
 from tests.support.handoff_loop import Disk, call_blocking, run
 from tests.support.link_ends import ENDS, MEBIBYTE, End, certificates, two_ends
 
+pytestmark = pytest.mark.sample("one case")
+
 _PERIODIC = (FrameType.PING, FrameType.DELAY_PROBE, FrameType.DELAY_REPLY)
 """The frames that the link sends by itself, and so during a test on a busy machine."""
 

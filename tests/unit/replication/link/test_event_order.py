@@ -20,6 +20,8 @@ from target.replication.witness.store import NoWitness
 from target.scsi.unit.alua import TargetPortGroups
 from target.state.metadata_store import MetadataStore
 
+pytestmark = pytest.mark.sample("one case")
+
 NEW_PEER = Hello("30095", "30096", (), identity="5a" * 16)
 FRAMES = 20
 

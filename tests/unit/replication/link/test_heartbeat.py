@@ -5,6 +5,8 @@ import pytest
 from storage_model.pair.timeouts import LEASE_GRANT_SECONDS, LEASE_SECONDS, MAX_FORWARD_AGE_SECONDS
 from target.replication.link.heartbeat import Heartbeat
 
+pytestmark = pytest.mark.sample("one case")
+
 
 class Clock:
     now = 100.0

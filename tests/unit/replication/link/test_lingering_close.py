@@ -11,6 +11,8 @@ from target.replication.link import lingering_close, transport
 from target.testing.harness.waiting import wait_until
 from tests.support.link_ends import MEBIBYTE, End, certificates, get_listen_address, two_ends
 
+pytestmark = pytest.mark.sample("one case")
+
 LONG_SECONDS = 60
 
 

@@ -7,6 +7,8 @@ import pytest
 from storage_model.protocol.link_frames import Frame, FrameType, WriteFlag
 from target.replication.link.peer_requests import PeerRequests
 
+pytestmark = pytest.mark.sample("one case")
+
 CONNECTION = object()
 CHECK_SECONDS = 0.5
 PAIR = 7

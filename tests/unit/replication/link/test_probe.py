@@ -9,6 +9,8 @@ from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.link_ends import ENDS, End, certificates, get_listen_address, two_ends
 
+pytestmark = pytest.mark.sample("one case")
+
 
 async def until_reported(ends: tuple[End, End], text: str) -> None:
     """Wait until both ends report a problem that contains ``text`` or, if that is empty, none."""

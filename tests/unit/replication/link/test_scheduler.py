@@ -13,6 +13,8 @@ from target.replication.link.scheduler import LinkScheduler, Traffic
 from target.replication.link.send_window import MIN_WINDOW_BYTES, TARGET_DELAY_SECONDS, SendWindow
 from tests.campaigns.simulation.event_loop import VirtualLoop
 
+pytestmark = pytest.mark.sample("one case")
+
 KIB = 1 << 10
 MIB = 1 << 20
 PEER_CLOCK_OFFSET = -12345.0

@@ -19,6 +19,8 @@ from target.testing.harness.waiting import wait_until
 from tests.support.link_certificates import Authority
 from tests.support.link_ends import get_listen_address
 
+pytestmark = pytest.mark.sample("one case")
+
 EXPIRED = {"begins": -3, "ends": -2}
 ENDS = "30095", "30096"
 LOG = "pairvol.link"

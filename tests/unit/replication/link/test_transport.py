@@ -26,6 +26,8 @@ from target.replication.link.transport import LinkTransport
 from target.testing.harness.waiting import wait_until
 from tests.support.link_ends import get_listen_address
 
+pytestmark = pytest.mark.sample("one case")
+
 ADVERTISED = AdvertisedPair("quorum0", 10, 1 << 20, 512, True)
 HELLO_A = Hello("30095", "30096", (ADVERTISED,))
 HELLO_B = Hello("30096", "30095", ())

@@ -13,6 +13,8 @@ from target.replication.replica.active_extents import EXTENT_REGIONS, MAX_FIRST_
 from target.replication.replica.dirty_regions import DirtyRegions
 from tests.support.bitmap_store import BitmapStore
 
+pytestmark = pytest.mark.sample("one case")
+
 SIZE = 32 << 30
 LARGE_SIZE = 4 << 40
 

@@ -10,6 +10,8 @@ from target.replication.replica import active_extents, dirty_regions
 from target.replication.replica.dirty_regions import DirtyRegions
 from tests.support.bitmap_store import BitmapStore
 
+pytestmark = pytest.mark.sample("one case")
+
 SIZE = 5000 * REGION_BYTES
 
 

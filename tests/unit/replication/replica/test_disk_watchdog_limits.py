@@ -8,6 +8,8 @@ from storage_model.site_names import SiteNames
 from target.replication.replica.disk_health import DiskWatchdog
 from target.runtime.disk_work import DiskWork
 
+pytestmark = pytest.mark.sample("one case")
+
 
 @pytest.fixture
 def volume():

@@ -17,6 +17,8 @@ from tests.support.two_sites.array import BLOCK, REGIONS, Site
 from tests.support.two_sites.cache_modes import in_both_cache_modes
 from tests.support.two_sites.pairs import ActiveActive, Pair
 
+pytestmark = pytest.mark.sample("one case")
+
 PER_REGION = REGION_BYTES // BLOCK
 
 

@@ -21,6 +21,8 @@ from tests.support.two_sites.array import BLOCK, Site, block
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Group, Pair, refusal
 
+pytestmark = pytest.mark.sample("one case")
+
 
 class LosingDisk(FakeDisk):
     """A disk whose flush, while ``bad`` is set, fails and loses all writes since the previous flush.

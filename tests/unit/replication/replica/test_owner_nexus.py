@@ -16,6 +16,8 @@ from tests.support.cdbs import RELEASE_6, RESERVE_6, write_cdb
 from tests.support.two_sites.array import BLOCK, Site
 from tests.support.two_sites.pairs import Group, Pair, refusal
 
+pytestmark = pytest.mark.sample("one case")
+
 GOOD = ScsiStatus.GOOD
 BUSY = ScsiStatus.BUSY
 CONFLICT = ScsiStatus.RESERVATION_CONFLICT

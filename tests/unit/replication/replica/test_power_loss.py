@@ -16,6 +16,8 @@ from tests.support.two_sites.cache_modes import in_both_cache_modes, with_write_
 from tests.support.two_sites.pairs import Group, Pair, refusal
 from tests.support.two_sites.reserving_hosts import GOOD, host
 
+pytestmark = pytest.mark.sample("one case")
+
 WRITE_SAME_UNMAP = build_command("WRITE SAME(10)", blocks=1, unmap=True).cdb
 PER_REGION = REGION_BYTES // BLOCK
 FETCHED = 0

@@ -16,6 +16,8 @@ from target.replication.replica.throttle import (
     Throttle,
 )
 
+pytestmark = pytest.mark.sample("one case")
+
 
 class Time:
     """A fake clock that advances only in ``sleep``."""

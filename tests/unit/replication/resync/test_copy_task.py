@@ -18,6 +18,8 @@ from tests.support.two_sites.array import BLOCK, REGIONS, Site
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Pair
 
+pytestmark = pytest.mark.sample("one case")
+
 PER_REGION = REGION_BYTES // BLOCK
 
 

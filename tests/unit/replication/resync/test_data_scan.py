@@ -10,6 +10,8 @@ from target.replication.resync.data_scan import MAX_SCAN_BYTES, Content, has_dat
 from target.volumes.file_volume import FileVolume
 from tests.support.fake_disk import FakeDisk
 
+pytestmark = pytest.mark.sample("one case")
+
 SIZE = 1 << 40
 BETWEEN_SAMPLES = (8 << 20) + (128 << 10)
 

@@ -39,6 +39,8 @@ from tests.support.two_sites.array import BLOCK, Array, no_delay
 from tests.support.two_sites.pairs import GROUP, Group, refusal
 from tests.support.two_sites.reserving_hosts import host
 
+pytestmark = pytest.mark.sample("one case")
+
 PAIRS = ("data", "log")
 LBAS = [region * REGION_BYTES // BLOCK for region in range(0, 12, 2)]
 

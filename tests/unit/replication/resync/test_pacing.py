@@ -14,6 +14,8 @@ from tests.support.two_sites.array import BLOCK, REGIONS, Site, block, has_locke
 from tests.support.two_sites.hosts import execute
 from tests.support.two_sites.pairs import Pair, active_active_pair
 
+pytestmark = pytest.mark.sample("one case")
+
 
 class StoppedTime:
     """The time of a site's pacer, which stands still until :meth:`resume`. A paced copy stops at its second step."""

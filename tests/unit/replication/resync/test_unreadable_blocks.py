@@ -16,6 +16,8 @@ from tests.support.health import health_text
 from tests.support.two_sites.array import BLOCK, REGIONS, Site
 from tests.support.two_sites.pairs import ActiveActive, Pair, refusal
 
+pytestmark = pytest.mark.sample("one case")
+
 SIZE = REGIONS * REGION_BYTES
 BAD = REGION_BYTES + 5 * SKIP_BYTES
 NEW = b"n" * SIZE

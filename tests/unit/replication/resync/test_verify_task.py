@@ -25,6 +25,8 @@ from tests.support.two_sites.array import BLOCK, REGIONS, Site, block, no_delay
 from tests.support.two_sites.hosts import execute
 from tests.support.two_sites.pairs import Pair
 
+pytestmark = pytest.mark.sample("one case")
+
 PER_REGION = REGION_BYTES // BLOCK
 LARGE_REGIONS = (1 << 20) + 3
 

@@ -13,6 +13,8 @@ from target.replication.witness.signed_store import SignedStore
 from target.replication.witness.store import ReplaceableWitness, StoreUnreachable
 from tests.support.witness_stores import CounterStore, FakeArray, PlainSigner, Store
 
+pytestmark = pytest.mark.sample("one case")
+
 
 class _PollEnded(Exception):
     pass

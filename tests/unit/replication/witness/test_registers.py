@@ -12,6 +12,8 @@ from target.replication.witness.signed_store import SignedStore
 from target.replication.witness.store import GuardedResult, StoreUnreachable
 from tests.support.witness_stores import FORGED, CounterStore, FakeArray, PlainSigner, Store
 
+pytestmark = pytest.mark.sample("one case")
+
 ARRAYS = ("30095", "30096")
 PEER = ARRAYS[1]
 

@@ -4,6 +4,8 @@ import pytest
 
 from target.replication.witness.signing_key import SigningKey
 
+pytestmark = pytest.mark.sample("one case")
+
 OWN = SigningKey(b"own")
 PEER = SigningKey(b"peer")
 ARRAYS = OWN.identity, PEER.identity

@@ -16,6 +16,8 @@ from target.testing.harness.waiting import wait_until
 from tests.support.array_command import ANY
 from tests.support.fork_server import ForkServer
 
+pytestmark = pytest.mark.sample("none")
+
 
 @pytest.fixture
 def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[ForkServer]:
@@ -25,6 +27,7 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[ForkServer]:
     server.close()
 
 
+@pytest.mark.sample("all")
 async def test_forked_program_has_the_result_of_a_new_interpreter(monkeypatch: pytest.MonkeyPatch) -> None:
     commands = [[sys.executable, "-m", "target", "serve", option] for option in ("--help", "--no-such-option")]
     await run_to_end(commands[0], 60)  # starts the server before the environment changes

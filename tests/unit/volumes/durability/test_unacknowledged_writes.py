@@ -26,6 +26,8 @@ from target.volumes.file_volume import FileVolume
 from target.volumes.linux.file_system import PageCache
 from tests.support import handoff_loop, volume_stacks
 
+pytestmark = pytest.mark.sample("one case")
+
 SIZE = volume_stacks.USED_BYTES
 PAGE = 4096
 OLD = b"o" * PAGE

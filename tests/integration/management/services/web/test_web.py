@@ -29,6 +29,8 @@ from tests.support.idle_clients import idle_http_clients
 from tests.support.managed_sites import ManagedSites
 from tests.support.management import manage
 
+pytestmark = pytest.mark.sample("none")
+
 WEB = ROOT / "target" / "management" / "services" / "web"
 HTTP = "--http", "127.0.0.1:0"
 
