@@ -15,7 +15,7 @@ from tests.support.managed_sites import TIMEOUT_SECONDS
 from tests.upgrade.mixed_sites import MixedSites
 from tests.upgrade.traced_array import Trace
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.suite("upgrade")]
 
 LUN = 0
 EARLY = 1
