@@ -194,7 +194,7 @@ class ManagedSites:
         return self
 
     async def _start_arrays(self) -> None:
-        witnesses = [self.witness.direct_url] if self._has_witness else []
+        witnesses = [self.witness.option_value] if self._has_witness else []
         if self.uses_cli:
             await self._set_up(self.berlin, "init", *(f"--witness={url}" for url in witnesses))
         else:

@@ -76,6 +76,11 @@ class WitnessProcess:
         return f"http://127.0.0.1:{self.port}"
 
     @property
+    def option_value(self) -> str:
+        """The value of ``--witness`` for ``pairvol init``."""
+        return self.direct_url
+
+    @property
     def urls(self) -> tuple[str, str]:
         """The endpoint for each array's configuration, through its proxy."""
         one, other = (f"http://127.0.0.1:{path.address[1]}" for path in self.paths)
@@ -136,6 +141,10 @@ class SecureWitnessProcess(WitnessProcess):
     @property
     def token(self) -> str:
         return WitnessDirectory(self.state).read_token().encode()
+
+    @property
+    def option_value(self) -> str:
+        return self.token
 
     @property
     def credentials(self) -> Credentials:

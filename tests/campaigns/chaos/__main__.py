@@ -5,8 +5,8 @@ import sys
 
 from tests.campaigns.chaos import schedules
 from tests.campaigns.chaos.active_active import command as active_active
+from tests.campaigns.chaos.leaks import command as leaks
 from tests.campaigns.chaos.quorum import command as quorum
-from tests.campaigns.chaos.soak import command as soak
 
 
 def main() -> int:
@@ -18,9 +18,9 @@ def main() -> int:
     commands = parser.add_subparsers(required=True, metavar="MODE")
     modes = {
         "active-active": active_active,
+        "leaks": leaks,
         "quorum": quorum,
         "schedules": schedules,
-        "soak": soak,
     }
     for name, module in modes.items():
         command = commands.add_parser(name, help=module.SUMMARY, description=module.DESCRIPTION, epilog=module.EPILOG)

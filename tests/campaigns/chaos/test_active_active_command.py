@@ -16,6 +16,7 @@ FAULTS = ("array A killed", "array B frozen", "machine B paused", "link cut", "w
 
 
 @pytest.mark.slow
+@pytest.mark.suite("tools")
 async def test_io_is_linearizable_and_survives_faults(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
     require_tool("etcd")
     faults = [word for fault in FAULTS for word in ("--fault", fault)]

@@ -104,6 +104,7 @@ async def wait_for_new_point(installation: SitesWithVault) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.suite("tools")
 async def test_every_point_is_a_state_of_the_group_despite_kills(tmp_path: Path) -> None:
     acknowledged: list[int] = []
     kills: list[bool] = []

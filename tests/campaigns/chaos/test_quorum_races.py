@@ -17,6 +17,7 @@ run_races = partial(run_script, "tests.campaigns.chaos", "quorum", "--seed", "1"
 
 
 @pytest.mark.slow
+@pytest.mark.suite("tools")
 async def test_races_with_every_fault_find_no_violation(tmp_path: Path) -> None:
     status, output = await run_races("--races", str(len(Fault)), "--directory", str(tmp_path / "races"))
 
@@ -25,6 +26,7 @@ async def test_races_with_every_fault_find_no_violation(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.suite("tools")
 async def test_renewal_that_is_answered_locally_is_detected(tmp_path: Path) -> None:
     options = "--variant", "renewal-answered-locally", "--fault", "freeze"
     status, output = await run_races(*options, "--directory", str(tmp_path / "races"))
@@ -33,14 +35,16 @@ async def test_renewal_that_is_answered_locally_is_detected(tmp_path: Path) -> N
 
 
 @pytest.mark.slow
+@pytest.mark.suite("tools")
 async def test_interrupted_run_prints_its_summary_and_leaves_no_process(tmp_path: Path) -> None:
-    status, output = await run_races("--directory", str(tmp_path / "races"), interrupt_after="race 1/")
+    status, output = await run_races("--directory", str(tmp_path / "races"), interrupt_after="race 1 ")
 
     assert status == 130 and "\ntime " in output, output
     assert (await run_to_end(["pgrep", "--full", str(tmp_path)], 10.0)).output == ""
 
 
 @pytest.mark.slow
+@pytest.mark.suite("tools")
 @pytest.mark.parametrize("option", ["--races=0", "--seed=-1", "--directory=/dev/null/x"])
 async def test_invalid_argument_is_a_usage_error(option: str) -> None:
     status, output = await run_races(option)

@@ -1,6 +1,7 @@
 """The races: two sites with a witness and default settings, a node with a shim at each, and one fault in each race."""
 
 import asyncio
+import itertools
 import os
 import signal
 import time
@@ -68,6 +69,7 @@ class Races:
         )
 
         self._sites = ManagedSites(directory, has_cable=True)
+        self._shims: list[Shim] = []
         self._arrays = self._sites.berlin, self._sites.paris
         if variant is not None:
             for array in self._arrays:
@@ -86,8 +88,8 @@ class Races:
             self._cluster.is_enabled.set()
 
             owner = await self._recover()
-            for number in range(self._count):
-                await self._race(number + 1, self._faults[number % len(self._faults)], owner)
+            for number in itertools.takewhile(self._has_race, itertools.count(1)):
+                await self._race(number, self._faults[(number - 1) % len(self._faults)], owner)
                 if self.journal.violations:
                     return False
                 owner = await self._recover()
@@ -104,6 +106,9 @@ class Races:
             for fault, seconds in self._outages.items()
         ]
         return "\n".join(counts + outages)
+
+    def _has_race(self, number: int) -> bool:
+        return number <= self._count
 
     async def _set_up(self, cleanup: AsyncExitStack) -> None:
         berlin, paris = self._arrays
@@ -122,6 +127,7 @@ class Races:
         token = added.json()["shim"]["token"]
         shim = Shim(self._directory, "--listen", f"127.0.0.1:{free_port()}", token, name=f"shim-{near.site}")
         await cleanup.enter_async_context(running(shim))
+        self._shims.append(shim)
 
         chap = ShimConfig.from_token(ShimToken.decode(token)).chap
         paths = [
@@ -136,8 +142,8 @@ class Races:
         """Inject a fault while both nodes claim the free disk, or while one renews it and the other claims it."""
         is_free, hits_owner = _SITUATIONS[(number - 1) % len(_SITUATIONS)]
         (standby,) = (each for each in self._arrays if each.site != owner.site)
-        victim = self._sites[owner.site] if hits_owner else standby
-        title = f"race {number}/{self._count} for {'a free' if is_free else 'an owned'} disk: {fault} at {victim.site}"
+        victim = self._select_victim(fault, self._sites[owner.site] if hits_owner else standby)
+        title = f"race {number} for {'a free' if is_free else 'an owned'} disk: {fault} at {victim.site}"
 
         if is_free:
             await _within(_FAILOVER_SECONDS, self._cluster.disable(), f"{title}: the nodes have not stopped")
@@ -157,6 +163,9 @@ class Races:
         self.journal.counts["races"] += 1
         self.journal.counts["changes of site"] += winner is not owner
         print(f"{title}; {owner.name} -> {winner.name} after {self._outages[fault][-1]:.1f} s", flush=True)
+
+    def _select_victim(self, fault: Fault, planned: ManagedSite) -> ManagedSite:
+        return planned
 
     @asynccontextmanager
     async def _inject(self, fault: Fault, victim: ManagedSite) -> AsyncIterator[None]:

@@ -1,4 +1,4 @@
-"""The operator's work during the soak test."""
+"""The operator's work during the leak check."""
 
 from typing import NamedTuple
 
@@ -19,7 +19,7 @@ PROCEDURES = (
     Procedure("inspect", ("status -v", "events --since 5min", "host list", "snapshot list", "backup list", "job list")),
     Procedure("swap", ("pair swap shop --to {site}",)),
     Procedure("split", ("pair split shop", "pair resync shop --wait")),
-    Procedure("verify", ("volume verify shop", "volume verify data")),
+    Procedure("verify", ("volume verify shop", "volume verify logs")),
     Procedure("grow", ("volume grow db {size}",)),
     Procedure("rekey", ("site rekey link",)),
     Procedure("back up", ("backup run shop --accept snapshots:shop", "backup verify files")),

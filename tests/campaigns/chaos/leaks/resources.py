@@ -1,4 +1,4 @@
-"""The resources that the programs of the soak test use, and the check that they do not grow."""
+"""The resources that a program uses, and the check that they do not grow."""
 
 import re
 import statistics
@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from target.events.history import MAX_EVENTS
-from tests.campaigns.chaos.soak.installation import SoakMachines
 
 GROWTH_LIMITS = {"memory MiB": 8, "threads": 4, "descriptors": 8, "files": 64, "metadata MiB": 0.5, "data MiB": 768}
 """The growth that is tolerated in the second half of a run.
@@ -65,20 +64,15 @@ class ResourceHistory:
                 yield Trend(machine, quantity, statistics.median(first), statistics.median(last))
 
 
-async def measure(installation: SoakMachines) -> dict[str, dict[str, float]]:
-    """Return the current value of each quantity, by machine."""
-    (witness_state,) = (path for path in installation.directory.glob("witness-*") if path.is_dir())
-    values = {"witness": _measure_process(installation.witness.pid) | _measure_directory(witness_state)}
-    for site, machine in installation.arrays.items():
-        values[site] = _measure_process(machine.array.process.pid) | _measure_directory(machine.state)
-    for name, host in installation.hosts.items():
-        values[f"{name} shim"] = _parse_status(await host.guest.run("soak_probe.sh"))
-    return values
-
-
-def _measure_process(pid: int) -> dict[str, float]:
-    descriptors = sum(not _is_open_side_file(link) for link in Path(f"/proc/{pid}/fd").iterdir())
-    return _parse_status(f"{Path(f'/proc/{pid}/status').read_text()}Descriptors: {descriptors}")
+def measure_process(pid: int) -> dict[str, float]:
+    """Return the memory, threads and descriptors of a process. Mapped files, which the kernel evicts, do not count."""
+    status = Path(f"/proc/{pid}/status").read_text()
+    fields = {name: int(value) for name, value in re.findall(r"^(\w+):\s+(\d+)\b", status, re.MULTILINE)}
+    return {
+        "memory MiB": (fields["RssAnon"] + fields["VmSwap"]) * 1024 / _MIB,
+        "threads": fields["Threads"],
+        "descriptors": sum(not _is_open_side_file(link) for link in Path(f"/proc/{pid}/fd").iterdir()),
+    }
 
 
 def _is_open_side_file(link: Path) -> bool:
@@ -90,14 +84,8 @@ def _is_open_side_file(link: Path) -> bool:
     return file.parent.suffix == ".snapshots" and file.exists()
 
 
-def _parse_status(text: str) -> dict[str, float]:
-    """Parse /proc/PID/status. Memory excludes mapped files, which the kernel evicts at will."""
-    fields = {name: int(value) for name, value in re.findall(r"^(\w+):\s+(\d+)\b", text, re.MULTILINE)}
-    memory = (fields["RssAnon"] + fields["VmSwap"]) * 1024 / _MIB
-    return {"memory MiB": memory, "threads": fields["Threads"], "descriptors": fields["Descriptors"]}
-
-
-def _measure_directory(state: Path) -> dict[str, float]:
+def measure_directory(state: Path) -> dict[str, float]:
+    """Return the number and the sizes of the files in a state directory."""
     values = dict.fromkeys(("files", "events", "data MiB", "metadata MiB", "SQLite WAL MiB"), 0.0)
     for path in filter(Path.is_file, state.rglob("*")):
         with suppress(FileNotFoundError):  # an expired snapshot or recovery point
