@@ -1,10 +1,6 @@
-"""Cached files of a guest: a User-Mode Linux kernel, and a layer of packages overlaid on the host's root.
+"""Debian packages that are downloaded and unpacked into a cache directory, and never installed.
 
-Debian packages are downloaded and unpacked into a cache directory, never installed. The layer contains only packages
-that the host lacks, so it is rebuilt when the host's list of installed packages changes.
-
-The kernel always comes from Debian testing. Kernels up to 6.12 (Debian 12 and 13) reserve too little space for the
-registers of processors with AMX, and panic there when they start init.
+This module needs only the standard library, because ``scripts/verify debian`` runs without a virtual environment.
 """
 
 import fcntl
@@ -16,57 +12,19 @@ import subprocess
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 
-KERNEL_SUITE = "testing"
-KERNEL_PACKAGES = ("user-mode-linux", "libc6")
-"""The kernel gets a private C library, because it may need a newer one than the host has."""
-GUEST_PACKAGES = (
-    *("open-iscsi", "sg3-utils", "smartmontools", "fio", "lvm2", "kmod", "e2fsprogs", "xfsprogs", "iproute2", "procps"),
-    *("multipath-tools", "udev", "thin-provisioning-tools"),
-)
 _INSTALLED = Path("/var/lib/dpkg/status")
 _FETCH_SECONDS = 300
 _APT = ("apt-get", "-o", "APT::Sandbox::User=root", "-o", "Acquire::Retries=3", "-q")
-_KERNEL = "usr/bin/linux.uml"
 
 
-class GuestFilesMissing(Exception):
+class PackagesMissing(Exception):
     """The packages could not be downloaded or unpacked. The message gives the cause."""
-
-
-@dataclass(frozen=True)
-class GuestFiles:
-    """Paths of the guest's kernel, its modules, and the layer of unpacked packages.
-
-    The layer is overlaid on the host's root, unless it ``is_complete``. ``qemu`` is the command that boots the kernel,
-    and is empty for User-Mode Linux.
-    """
-
-    kernel: Path
-    modules: Path
-    layer: Path
-    is_complete: bool = False
-    qemu: tuple[str, ...] = ()
-
-    @property
-    def kernel_version(self) -> str:
-        return run_tool(str(self.kernel), "--version").strip()
 
 
 def cache_directory(name: str) -> Path:
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "pairvol" / name
-
-
-@contextmanager
-def guest_files(packages: Sequence[str] = GUEST_PACKAGES, name: str = "linux-guest") -> Iterator[GuestFiles]:
-    """Yield the guest's files, downloading them (60 MB) if needed. A lock keeps other runs from removing them.
-
-    ``name`` is the subdirectory in the cache.
-    """
-    with cached(name, (KERNEL_SUITE, *KERNEL_PACKAGES, *packages), lambda home: _fetch(home, packages)) as home:
-        yield GuestFiles(home / "kernel" / _KERNEL, home / "kernel/usr/lib/uml/modules", home / "layer")
 
 
 def unpacked(packages: Sequence[str], name: str) -> AbstractContextManager[Path]:
@@ -119,21 +77,6 @@ def _remove_others(cache: Path, version: str) -> None:
             other.unlink()
 
 
-def _fetch(home: Path, packages: Sequence[str]) -> None:
-    """Download and unpack the guest's files, and create ``home`` atomically."""
-    with tempfile.TemporaryDirectory(dir=home.parent, prefix="fetch-") as scratch:
-        work = Path(scratch)
-        files = work / "files"
-        unpack(_APT, with_dependencies(_APT, packages), files / "layer")
-        _compile_python(files / "layer")
-        unpack(_APT, ["patchelf"], work / "tools")
-        unpack(apt_of(KERNEL_SUITE, work), KERNEL_PACKAGES, files / "kernel")
-        libraries = home / "kernel/usr/lib/x86_64-linux-gnu"
-        use_own_library = ("--set-rpath", str(libraries), "--set-interpreter", str(libraries / "ld-linux-x86-64.so.2"))
-        run_tool(str(work / "tools/usr/bin/patchelf"), *use_own_library, str(files / "kernel" / _KERNEL))
-        files.rename(home)
-
-
 def with_dependencies(apt: Sequence[str], packages: Sequence[str]) -> list[str]:
     """Return the packages, including dependencies, that this apt command would have to install."""
     wanted = ("install", "--simulate", "--no-install-recommends", *packages)
@@ -141,14 +84,14 @@ def with_dependencies(apt: Sequence[str], packages: Sequence[str]) -> list[str]:
 
 
 def debian_mirror() -> str:
-    """Return the URL of the host's Debian mirror. Raises GuestFilesMissing."""
+    """Return the URL of the host's Debian mirror. Raises PackagesMissing."""
     chosen = ("Created-By: Packages", "Origin: Debian", "Label: Debian")
     query = ("apt-get", "indextargets", "--format", "$(REPO_URI)", *chosen)
     if not run_tool(*query).strip():  # a container image has no package lists
         _update_lists(_APT)
     mirrors = run_tool(*query).split()
     if not mirrors:
-        raise GuestFilesMissing("apt's sources name no mirror of Debian")
+        raise PackagesMissing("apt's sources name no mirror of Debian")
     return mirrors[0]
 
 
@@ -182,7 +125,7 @@ def _run_with_fresh_lists(apt: Sequence[str], *arguments: str, cwd: Path | None 
     """Run an apt command. If it fails, update the package lists, which may be missing or stale, and retry once."""
     try:
         return run_tool(*apt, *arguments, cwd=cwd)
-    except GuestFilesMissing:
+    except PackagesMissing:
         _update_lists(apt)
         return run_tool(*apt, *arguments, cwd=cwd)
 
@@ -202,21 +145,15 @@ def run_tool(*command: str, cwd: Path | None = None) -> str:
             command, cwd=cwd, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_FETCH_SECONDS
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise GuestFilesMissing(f"{' '.join(command)}: {error}") from None
+        raise PackagesMissing(f"{' '.join(command)}: {error}") from None
     if done.returncode:
         output = done.stdout[-2000:] + done.stderr[-2000:]
-        raise GuestFilesMissing(f"{' '.join(command)}: status {done.returncode}\n{output}")
+        raise PackagesMissing(f"{' '.join(command)}: status {done.returncode}\n{output}")
     return done.stdout
 
 
-def _compile_python(tree: Path) -> None:
-    """Precompile Python files, as installation would. Otherwise each start of a fence agent takes seconds."""
-    if any(tree.rglob("*.py")):
-        run_tool("/usr/bin/python3", "-m", "compileall", "-q", str(tree))
-
-
 def _merge_usr(tree: Path) -> None:
-    """Move /bin, /sbin, /lib and /lib64 into /usr, so that the layer does not hide the host's symbolic links."""
+    """Move /bin, /sbin, /lib and /lib64 into /usr, as on an installed system."""
     for name in ("bin", "sbin", "lib", "lib64"):
         if (tree / name).is_dir() and not (tree / name).is_symlink():
             shutil.copytree(tree / name, tree / "usr" / name, symlinks=True, dirs_exist_ok=True)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-from tests.system.linux.guest_files import GuestFilesMissing, cached, debian_mirror
+from tests.system.debian_packages import PackagesMissing, cached, debian_mirror
 
 BASE_PACKAGES = ("python3", "ca-certificates")
 """As on a default installation, Python has neither pip nor ensurepip."""
@@ -32,13 +32,13 @@ type Progress = Callable[[str], None]
 def debian_root(
     debootstrap: str, suite: str, progress: Progress, extra_packages: Sequence[str] = ()
 ) -> AbstractContextManager[Path]:
-    """Return a context with the root's directory, which the caller must not modify. Raises GuestFilesMissing."""
+    """Return a context with the root's directory, which the caller must not modify. Raises PackagesMissing."""
     packages = (*BASE_PACKAGES, *extra_packages)
 
     def build(home: Path) -> None:
         try:
             _build(debootstrap, suite, packages, home, progress)
-        except GuestFilesMissing as error:  # debootstrap does not repeat a failed download
+        except PackagesMissing as error:  # debootstrap does not repeat a failed download
             progress(f"{error}\nretrying once")
             _build(debootstrap, suite, packages, home, progress)
 
@@ -98,7 +98,7 @@ def _build(debootstrap: str, suite: str, packages: Sequence[str], home: Path, pr
         if process.returncode:
             log = root / "debootstrap/debootstrap.log"
             details = "".join(lines[-5:]) + (log.read_text(errors="replace")[-2000:] if log.exists() else "")
-            raise GuestFilesMissing(f"{' '.join(command)}: status {process.returncode}\n{details}")
+            raise PackagesMissing(f"{' '.join(command)}: status {process.returncode}\n{details}")
         for download in (*root.glob("var/cache/apt/archives/*.deb"), *root.glob("var/lib/apt/lists/*_*")):
             download.unlink()  # as in a container image
         root.chmod(0o755)

@@ -14,8 +14,8 @@ import tempfile
 import time
 from pathlib import Path
 
+from tests.system.debian_packages import PackagesMissing
 from tests.system.debian_root import copy_root, debian_root
-from tests.system.linux.guest_files import GuestFilesMissing
 
 README_COMMANDS = ("scripts/demo", "scripts/test")
 SUITES = {12: "bookworm", 13: "trixie"}
@@ -84,7 +84,7 @@ def main() -> int:
             # Not in /tmp, which may be a small tmpfs, or mounted with noexec.
             root = Path(tempfile.mkdtemp(prefix="run-", dir=template.parent), "root")
             copy_root(template, root, os.uname().nodename)
-    except GuestFilesMissing as error:
+    except PackagesMissing as error:
         _report(f"cannot build a root of Debian {options.release}: {error}")
         return 1
     if not _run_commands(root, "root" if options.as_root else "alice", options.commands):

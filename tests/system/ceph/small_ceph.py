@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from target.testing.harness.processes import die_with_parent, free_port
-from tests.system.linux.guest_files import unpacked
+from tests.system.debian_packages import unpacked
 
 PACKAGES = ("ceph-mon", "ceph-osd", "ceph-base", "ceph-common")
 OSDS = (0, 1, 2)

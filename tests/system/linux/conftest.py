@@ -1,7 +1,5 @@
-"""A ``linux_host`` and an array that the tests share, and the files of the guests of the guides."""
+"""A ``linux_host`` and an array that the tests share, and the machines of the guides."""
 
-import os
-import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -11,36 +9,15 @@ import pytest_asyncio
 
 from target.testing.linux.host import LinuxHost
 from target.testing.linux.network import LinuxNetwork
-from tests.system.linux.guest_files import GuestFiles, GuestFilesMissing, guest_files
+from tests.system.linux.guide_hosts import GuideHosts
 from tests.system.linux.linux_array import TARGET, LinuxArray
 from tests.system.linux.linux_pair import LinuxPair
 from tests.system.linux.shell import PACKAGES, Shell
 
-_TOOLS = ("apt-get", "dpkg", "unshare", "nsenter", "taskset", "ip", "ss")
 
-
-@pytest.fixture(scope="session")
-def linux_files(require_root: None, require_tool: Callable[[str], str]) -> Iterator[GuestFiles]:
-    """The guest's kernel and programs, downloaded on first use."""
-    for tool in _TOOLS:
-        require_tool(tool)
-    try:
-        with guest_files() as files:
-            print(f"the guests' kernel: Linux {files.kernel_version}")
-            yield files
-    except GuestFilesMissing as error:
-        pytest.fail(f"the guest's packages cannot be fetched: {error}", pytrace=False)
-
-
-@pytest.fixture(scope="session")
-def linux_directory(linux_files: GuestFiles) -> Iterator[Path]:
-    """Directory for logs and volumes. Its path must be short, because the guest kernel creates a socket in it."""
-    if requested := os.environ.get("PAIRVOL_LINUX_DIR"):
-        Path(requested).mkdir(parents=True)
-        yield Path(requested).resolve()
-        return
-    with tempfile.TemporaryDirectory(prefix="pairvol-linux-") as directory:
-        yield Path(directory)
+@pytest.fixture
+def machines(linux_host) -> GuideHosts:
+    return GuideHosts(linux_host)
 
 
 @pytest.fixture(scope="session")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from target.testing.linux.host import LinuxHost
 
-PACKAGES = ("fio", "lvm2", "smartmontools", "tgt", "xfsprogs")
+PACKAGES = ("fio", "lvm2", "smartmontools", "tgt", "thin-provisioning-tools", "xfsprogs")
 SHIM_PORTAL = "127.0.0.1:3261"
 _STEPS = Path(__file__).with_name("steps")
 _TIMEOUT_SECONDS = 600.0

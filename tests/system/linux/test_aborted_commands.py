@@ -5,7 +5,7 @@ import pytest
 from pairvol.testing import start_array
 from tests.system.linux.shell import Shell
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.suite("linux", "hosts")]
 
 
 def test_aborted_commands_are_retried_without_error_recovery(shell: Shell) -> None:

@@ -15,6 +15,8 @@ from tests.support.operated_array import BLOCK
 from tests.support.witness_process import WitnessProcess
 from tests.system.linux.failing_disk import FailingDisk, failing_disk
 
+pytestmark = pytest.mark.suite("linux")
+
 PAGE = 4096 // BLOCK
 
 

@@ -1,23 +1,22 @@
-"""A short case of ``scripts/verify clusters``: ext4 on an active/active pair, with multipathd's defaults."""
-
-from pathlib import Path
+"""ext4 on an active/active pair, with multipathd's defaults."""
 
 import pytest
 
-from tests.system.clusters.cluster import KINDS, GuestCluster
-from tests.system.clusters.faults import suffer
-from tests.system.linux.guest_files import GuestFiles
+from tests.system.linux.writers import Writer
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+pytestmark = [pytest.mark.slow, pytest.mark.suite("linux")]
 
 
-async def test_both_hosts_survive_loss_of_the_p_vol_array(linux_files: GuestFiles, linux_directory: Path) -> None:
+def test_both_hosts_survive_loss_of_the_p_vol_array(active_active_pair, linux_host) -> None:
     """ext4 on an active/active pair at two sites, the P-VOL's array killed: both hosts continue, no record is lost"""
-    directory = linux_directory / "active_active"
-    directory.mkdir()
-    cluster = await GuestCluster.start(KINDS["dm-multipath, defaults"], linux_files, directory)
-    try:
-        outcome = await suffer(cluster, "P-VOL's array killed")
-    finally:
-        await cluster.stop()
-    assert outcome.after == {0, 1} and outcome.sound, outcome
+    pair = active_active_pair
+    hosts = [linux_host(name) for name in ("node1", "node2")]
+    writers = [Writer(host, host.attach(*pair.urls)) for host in hosts]
+    for writer in writers:
+        writer.wait_for_record()
+
+    pair.a.kill()
+
+    for writer in writers:
+        writer.wait_for_record()
+        writer.check()

@@ -12,13 +12,13 @@ import pytest
 from pairvol.testing import IscsiArray, start_array
 from target.testing.harness.waiting import wait_until
 from tests.support.client_tools import run_tool
-from tests.system.linux.guest_files import apt_of, unpack
+from tests.system.debian_packages import apt_of, unpack
 from tests.system.linux.linux_array import ARRAY_SECRET, HOST_SECRET
 from tests.system.linux.logins import describe_login
 from tests.system.linux.ovmf_variables import MAC_ADDRESS, add_iscsi_attempt
 from tests.system.linux.shell import Shell
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+pytestmark = [pytest.mark.slow, pytest.mark.suite("linux"), pytest.mark.asyncio(loop_scope="session")]
 
 CHAP = "host", HOST_SECRET, "array", ARRAY_SECRET
 SMALL_BURSTS = {"FirstBurstLength": 16384, "MaxBurstLength": 32768, "MaxRecvDataSegmentLength": 8192}

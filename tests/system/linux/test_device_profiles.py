@@ -16,7 +16,7 @@ from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.processes import running
 from tests.system.linux.linux_array import TARGET
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.suite("linux")]
 
 DISKS = ("tgt", "lio", "scsi_debug")
 _PORTS = "Target port group|iqn[.]"

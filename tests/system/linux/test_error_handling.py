@@ -16,7 +16,7 @@ from pairvol.testing import IscsiArray, RequestRecord, ScsiStatus, start_array
 from target.testing.linux.host import LinuxHost
 from tests.system.linux.shell import Shell
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.suite("linux")]
 
 BAD_LBA = 0x1234
 """The first of the ten blocks on which scsi_debug reports medium errors."""

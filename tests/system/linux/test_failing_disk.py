@@ -10,6 +10,8 @@ from storage_model.volume import VolumeError
 from target.volumes.file_volume import FileVolume
 from tests.system.linux.failing_disk import FailingDisk, failing_disk
 
+pytestmark = pytest.mark.suite("linux")
+
 SIZE = 4 << 20
 PAGE = b"n" * 4096
 LATE = 8 * 4096

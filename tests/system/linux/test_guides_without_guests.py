@@ -15,7 +15,7 @@ from tests.support.health_waits import wait_for_output
 from tests.support.page_commands import PLACEHOLDERS, Command, list_commands
 from tests.system.linux.guide_machines import ArrayMachine, GuideMachines
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.suite("linux")]
 
 _NODE1 = "iqn.1993-08.org.debian:node1"
 _URL = re.compile(r"iscsi://(?P<PORTAL>[\d.:]+)/(?P<TARGET>[^/\s]+)/(?P<LUN>\d+)")

@@ -15,7 +15,7 @@ from tests.system.linux.linux_array import BLOCKS_4096, DATA, GROWING, TARGET, U
 from tests.system.linux.logins import CHAP, DATA_DIGEST, HEADER, LOGINS, MUTUAL, describe_login
 from tests.system.linux.shell import Shell
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+pytestmark = [pytest.mark.slow, pytest.mark.suite("linux"), pytest.mark.asyncio(loop_scope="session")]
 
 UNAUTHORIZED = "login failed due to authorization failure"
 GAVE_UP = "non-retryable iSCSI login failure"
@@ -35,13 +35,16 @@ GROWN_BYTES = 96 << 20
 LOSSES = "dmesg | grep -c 'detected conn error' || true"
 
 
+@pytest.mark.suite("hosts")
 async def test_discovery(shell: Shell, array: LinuxArray) -> None:
     """discovery"""
     expected = [f"{portal},{tag} {TARGET}" for tag, portal in enumerate(array.portals, 1)]
     assert sorted(shell(". discovery.sh").splitlines()) == sorted(expected)
 
 
-@pytest.mark.parametrize("how", LOGINS)
+@pytest.mark.parametrize(
+    "how", [pytest.param(how, marks=pytest.mark.suite("hosts")) if "mutual CHAP" in how else how for how in LOGINS]
+)
 async def test_login(shell: Shell, array: LinuxArray, how: str) -> None:
     """login"""
     shell(". login.sh", **describe_login(how))
@@ -91,6 +94,7 @@ async def test_disk_tools(shell: Shell, array: LinuxArray) -> None:
     shell(". disk_tools.sh", LUN=DATA)
 
 
+@pytest.mark.suite("hosts")
 async def test_persistent_reservations(shell: Shell, array: LinuxArray) -> None:
     """sg_persist by two initiators"""
     shell(". reservation.sh")
@@ -161,6 +165,7 @@ async def test_blkdiscard(shell: Shell, array: LinuxArray) -> None:
 
 
 @pytest.mark.parametrize("lun", [DATA, BLOCKS_4096], ids=["512-byte blocks", "4096-byte blocks"])
+@pytest.mark.suite("hosts")
 async def test_ext4_keeps_its_files(shell: Shell, array: LinuxArray, lun: int) -> None:
     """ext4 with files, checksums and fsck"""
     where = {"LUN": lun, "MARKER": MARKER}
@@ -181,6 +186,7 @@ async def test_flipped_byte_is_found(shell: Shell, array: LinuxArray) -> None:
 
 
 @pytest.mark.parametrize("digests", [(), (HEADER, DATA_DIGEST)], ids=["plain", "with both digests"])
+@pytest.mark.suite("hosts")
 async def test_fio(shell: Shell, array: LinuxArray, digests: tuple[str, ...]) -> None:
     """fio with verify"""
     shell(". fio.sh", LUN=DATA, SETTINGS=" ".join(digests))
@@ -227,6 +233,7 @@ def losing_the_connection(shell: Shell) -> Iterator[None]:
     shell.host.wait_until(f"[ $({LOSSES}) -gt {earlier} ]")
 
 
+@pytest.mark.suite("hosts")
 async def test_array_restart_under_io(shell: Shell, array: LinuxArray) -> None:
     """kill -9 of the array under I/O, twice: no error in the file system or fio"""
     with surviving(shell):
@@ -237,6 +244,7 @@ async def test_array_restart_under_io(shell: Shell, array: LinuxArray) -> None:
             shell.wait_for_passes()
 
 
+@pytest.mark.suite("hosts")
 async def test_power_cut_of_the_array_loses_no_unflushed_write(new_shell, linux_host, iscsi_array_factory) -> None:
     """the array's machine loses power between a host's O_DIRECT writes and its fsync: no data is missing"""
     # The array has a machine of its own, because it caches the writes of a host that connects from a loopback address.

@@ -12,7 +12,7 @@ from target.testing.linux.fetch import fetch_guest
 from target.testing.linux.fetch_kernel import fetch_kernel
 from target.testing.linux.qemu import _read_module
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.suite("linux", "hosts")]
 
 SECONDS = 600
 

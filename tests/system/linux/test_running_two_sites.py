@@ -4,33 +4,38 @@ The test runs the pages' own commands, and compares the output that they show. W
 of each host during each procedure.
 """
 
-import asyncio
-import itertools
 import re
-from collections.abc import Callable
-from contextlib import AsyncExitStack
-from pathlib import Path
 
 import pytest
 
-from target.testing.harness.waiting import wait_until
-from tests.support.page_commands import PLACEHOLDERS, Command, list_commands, parse_setup_line
+from target.testing.linux.host import LinuxHost
+from tests.support.page_commands import Command, list_commands
 from tests.support.pages import find_section
-from tests.system.clusters.records import missing
-from tests.system.linux.failing_disk import failing_disk
-from tests.system.linux.guest_files import GuestFiles
-from tests.system.linux.guide_machines import GuideMachines
+from tests.system.linux.guide_hosts import GuideHosts
+from tests.system.linux.writers import Writer
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+pytestmark = [pytest.mark.slow, pytest.mark.suite("linux")]
 
 MAX_PAUSE_SECONDS = 20.0
 """Far above the usual pause, so that only a stall fails the test on a busy machine."""
+_NODES = ("node1", "node2")
+_ADD_DISK = """
+truncate --size 256M /root/disk
+dmsetup create disk --table "0 524288 linear $(losetup --find --show /root/disk) 0"
+mkfs.ext4 -q /dev/mapper/disk
+mount /dev/mapper/disk /mnt
+"""
+_REPLACE_MACHINE = """
+systemctl kill --signal=KILL pairvol-witness
+systemctl stop pairvol-witness
+rm -r /var/lib/pairvol-witness
+ip address add 192.0.2.10/24 dev vec0
+"""
 
 
 def list_procedures() -> dict[str, list[Command]]:
     """Return the commands of each procedure by title, in the order in which they run."""
     titles = (
-        "Set up two sites",
         "Add a volume",
         "Grow a volume",
         "Replace the link certificates",
@@ -52,124 +57,84 @@ def list_procedures() -> dict[str, list[Command]]:
     }
 
 
-class MachinesUnderLoad(GuideMachines):
-    """The guide's machines by name, and the values of its placeholders. ``cleanup`` stops everything."""
-
-    def __init__(self, directory: Path, cleanup: AsyncExitStack) -> None:
-        super().__init__(directory, cleanup)
-        self.values: dict[str, str] = {}
-
-    async def start(self, files: GuestFiles) -> None:
-        await self.start_network({"berlin": "192.0.2.1", "paris": "192.0.2.2"})
-        self.values["WITNESS_TOKEN"] = await self.start_witness()
-        await asyncio.gather(*(self.boot_host(number, f"node{number}", files) for number in (1, 2)))
-        self.hosts = dict(sorted(self.hosts.items()))  # the order of the report's columns
-
-    async def run(self, command: Command) -> None:
-        text = command.text
-        for name, value in sorted(self.values.items()):  # LOGS_WWID before WWID
-            text = text.replace(name, value)
-        if text == "pairvol config check":
-            await self.until_healthy()  # the upgrade of each site requires it
-        if setup := parse_setup_line(text):
-            _, script = await self.arrays[command.machine].run(setup[0])
-            status, output = await self.hosts[setup[1]].run_setup(script)
-        else:
-            status, output = await (self.arrays | self.hosts)[command.machine].run(text)
-        command.check(status, output)
-        if text.startswith("pairvol volume add logs"):
-            self.values["LOGS_WWID"] = PLACEHOLDERS["WWID"].findall(output)[0]
-        for name, pattern in PLACEHOLDERS.items():
-            if (found := pattern.search(output)) and (name == "JOIN_TOKEN" or name not in self.values):
-                self.values[name] = found[0]
-
-    async def until_health(self, status: int) -> None:
-        async def has_status() -> bool:
-            return (await self.arrays["berlin"].run("pairvol health"))[0] == status
-
-        try:
-            await wait_until(has_status, within=90, interval=0.2, what=f"exit status {status} of pairvol health")
-        except Exception as error:
-            error.add_note((await self.arrays["berlin"].run("pairvol health"))[1])
-            raise
-
-    async def until_healthy(self) -> None:
-        await self.until_health(0)
-        await asyncio.gather(*(host.ask("paths") for host in self.hosts.values()))
-
-    async def log_in_hosts(self) -> None:
-        async def log_in(name: str) -> None:
-            _, script = await self.arrays["berlin"].run(f"pairvol host set {name} --script")
-            await self.hosts[name].start_writing(f"iqn.1993-08.org.debian:{name}", self.values["WWID"], script)
-
-        await asyncio.gather(*map(log_in, self.hosts))
-
-    async def prepare(self, heading: str) -> None:
-        """Bring about the situation that the procedure under ``heading`` starts from."""
-        paris = self.arrays["paris"]
-        if heading == "Change an address":
-            await paris.namespace.run("ip", "address", "add", "192.0.2.22/24", "dev", "eth0")
-        elif heading == "Replace the witness":
-            await self.witness.kill()
-            await self.until_health(1)
-            self.values["WITNESS_TOKEN"] = await self.start_witness("192.0.2.10")
-        elif heading == "Replace a failed disk":
-            disk = self.cleanup.enter_context(failing_disk(self.directory, 96 << 20))
-            command = f"pairvol volume move db --site paris --file {disk.directory}/db.img --force"
-            await self.run(Command("paris", command))
-            await self.until_healthy()
-            disk.fail()
-            await self.until_health(1)
-        elif heading == "Replace a lost site":
-            await paris.destroy()
-            await self.until_health(1)
-
-    async def mark(self) -> list[int]:
-        """Wait until both hosts are writing, and return the number of records of each."""
-        await asyncio.gather(*(host.until_next_record() for host in self.hosts.values()))
-        return [len(host.acknowledged()) for host in self.hosts.values()]
-
-    def report_pauses(self, label: str, begin: list[int], end: list[int]) -> None:
-        pauses = []
-        for host, first, last in zip(self.hosts.values(), begin, end, strict=True):
-            records = host.acknowledged()[first - 1 : last]
-            pauses.append(max(after.time - before.time for before, after in itertools.pairwise(records)))
-        print(f"| {label} | {' | '.join(f'{pause:.2f} s' for pause in pauses)} |", flush=True)
-        assert max(pauses) < MAX_PAUSE_SECONDS, label
+def prepare(machines: GuideHosts, heading: str) -> None:
+    """Bring about the situation that the procedure under ``heading`` starts from."""
+    if heading == "Change an address":
+        machines.run("paris", "ip address add 192.0.2.22/24 dev vec0")
+    elif heading == "Replace the witness":
+        machines.run("witness", _REPLACE_MACHINE)
+        machines.until_health("berlin", "AT RISK")
+        machines.start_witness("192.0.2.10")
+    elif heading == "Replace a failed disk":
+        machines.run("paris", _ADD_DISK)
+        machines.run("paris", "pairvol volume move db --site paris --file /mnt/db.img --force")
+        machines.until_health("berlin", "HEALTHY")
+        machines.run("paris", "dmsetup wipe_table --force disk")
+        machines.until_health("berlin", "AT RISK")
+    elif heading == "Replace a lost site":
+        machines.destroy("paris")
+        machines.until_health("berlin", "AT RISK")
 
 
-async def test_every_procedure_keeps_hosts_writing(
-    linux_files: GuestFiles, linux_directory: Path, require_tool: Callable[[str], str]
-) -> None:
+def until_whole(machines: GuideHosts, wwid: str) -> None:
+    machines.until_health("berlin", "HEALTHY")
+    for node in _NODES:
+        machines[node].wait_until(f"[ $(multipath -ll {wwid} | grep -c 'active ready') = 2 ]")
+
+
+def run_on_paths(host: LinuxHost, wwid: str, command: str) -> list[str]:
+    """Run a command on each path as soon as it responds. multipathd may fail a path just when its array returns."""
+    listed = host.run("multipathd show paths raw format '%d %w'").stdout
+    outputs = []
+    for name in re.findall(rf"^(\w+) {wwid}$", listed, re.MULTILINE):
+        host.wait_until(f"sg_turs /dev/{name}")
+        outputs.append(host.run(f"{command} /dev/{name}").stdout)
+    return sorted(outputs)
+
+
+def report_pauses(writers: list[Writer], label: str, begin: list[int], end: list[int]) -> None:
+    pauses = [writer.measure_pause(first, last) for writer, first, last in zip(writers, begin, end, strict=True)]
+    print(f"| {label} | {' | '.join(f'{pause:.2f} s' for pause in pauses)} |", flush=True)
+    assert max(pauses) < MAX_PAUSE_SECONDS, label
+
+
+def test_every_procedure_keeps_hosts_writing(machines: GuideHosts) -> None:
     """the procedures of "Running two sites" under I/O: no error, no lost record, the reservation unchanged"""
-    require_tool("mkfs.ext2")
-    (directory := linux_directory / "guide").mkdir()
-    (_, setup), *routine = list_procedures().items()
-    async with AsyncExitStack() as cleanup:
-        installation = MachinesUnderLoad(directory, cleanup)
-        await installation.start(linux_files)
-        for command in setup:
-            await installation.run(command)
-        await installation.log_in_hosts()
-        await installation.until_healthy()
-        node1 = installation.hosts["node1"]
-        reservations = await node1.read("reservations")
-        assert reservations.count("Write Exclusive, registrants only") == 2, "both arrays report the reservation"
-        print("\n| longest pause | node1 | node2 |")
-        for heading, commands in routine:
-            before = await installation.mark()
-            await installation.prepare(heading)
-            begin = await installation.mark()
-            for command in commands:
-                await installation.run(command)
-            await installation.until_healthy()
-            installation.report_pauses(heading, begin, await installation.mark())
-            if heading.startswith(("Replace a", "Replace the witness")):
-                installation.report_pauses("  (the failure before it)", before, begin)
-            assert await node1.read("reservations") == reservations, heading
-        assert await node1.ask("size") == str(200 << 30)
-        assert await node1.run("ls -d /sys/block/sd* | wc -l") == (0, "2\n"), "only the paths of db are left"
-        for host in installation.hosts.values():
-            acknowledged = host.acknowledged()
-            assert not missing(acknowledged, await host.read("records"))
-        assert not any("Traceback" in machine.array.log for machine in installation.arrays.values())
+    node1, node2, *_ = machines.boot(*_NODES, "berlin", "paris", "witness")
+    machines.set_up_sites()
+    for command in list_commands("Set up two sites")[2:]:
+        machines.enter(command)
+    wwid = machines.values["WWID"]
+    for key, node in enumerate((node1, node2), 1):
+        machines.set_up_host("berlin", node.name)
+        run_on_paths(node, wwid, f"sg_persist -n --out --register --param-sark={key} --param-aptpl")
+
+    # Write Exclusive, Registrants Only, as fence_scsi uses it.
+    node1.run("sg_persist -n --out --reserve --param-rk=1 --prout-type=5 /dev/sda")
+    reservations = run_on_paths(node1, wwid, "sg_persist -n -s")
+    assert ["Write Exclusive, registrants only" in each for each in reservations] == [True, True]
+    writers = [Writer(node, "/dev/pairvol/db") for node in (node1, node2)]
+    until_whole(machines, wwid)
+
+    print("\n| longest pause | node1 | node2 |")
+    for heading, commands in list_procedures().items():
+        before = [writer.wait_for_record() for writer in writers]
+        prepare(machines, heading)
+        begin = [writer.wait_for_record() for writer in writers]
+        for command in commands:
+            if command.text == "pairvol config check":
+                until_whole(machines, wwid)  # the upgrade of each site requires it
+            machines.enter(command)
+            if command.text.startswith("pairvol volume add logs"):
+                machines.values["LOGS_WWID"] = machines.values["WWID"]
+        until_whole(machines, wwid)
+        report_pauses(writers, heading, begin, [writer.wait_for_record() for writer in writers])
+        if heading.startswith(("Replace a", "Replace the witness")):
+            report_pauses(writers, "  (the failure before it)", before, begin)
+        assert run_on_paths(node1, wwid, "sg_persist -n -s") == reservations, heading
+
+    assert int(machines.run("node1", "blockdev --getsize64 /dev/pairvol/db")) == 200 << 30
+    assert int(machines.run("node1", "ls -d /sys/block/sd* | wc -l")) == 2, "only the paths of db are left"
+    for writer in writers:
+        writer.check()
+    machines.check_logs("berlin", "paris")

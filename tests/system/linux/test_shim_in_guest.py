@@ -8,7 +8,7 @@ from tests.system.linux.linux_array import BLOCKS_4096, DATA, TARGET, UNITS, Lin
 from tests.system.linux.logins import describe_login
 from tests.system.linux.shell import SHIM_PORTAL, Shell
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+pytestmark = [pytest.mark.slow, pytest.mark.suite("linux"), pytest.mark.asyncio(loop_scope="session")]
 
 
 @pytest.fixture(autouse=True)

@@ -8,7 +8,7 @@ from target.testing.harness.waiting import wait_until
 from tests.system.linux.linux_pair import DATA_PAIR, LinuxPair
 from tests.system.linux.shell import Shell
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+pytestmark = [pytest.mark.slow, pytest.mark.suite("linux"), pytest.mark.asyncio(loop_scope="session")]
 
 _HOST = "iqn.2026-11.org.example:host"
 _MAKE_FILES = """

@@ -7,7 +7,7 @@ from target.management.pair_control.takeover import TakeoverResult
 from tests.system.linux.linux_pair import DATA_PAIR, LinuxPair
 from tests.system.linux.shell import Shell
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+pytestmark = [pytest.mark.slow, pytest.mark.suite("linux"), pytest.mark.asyncio(loop_scope="session")]
 
 TWO_PATHS = """
 log_in_to_both_sites

@@ -7,7 +7,7 @@ import pytest
 from tests.system.linux.linux_pair import PAIR, LinuxPair
 from tests.system.linux.shell import Shell
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+pytestmark = [pytest.mark.slow, pytest.mark.suite("linux"), pytest.mark.asyncio(loop_scope="session")]
 
 RACES = 20
 RESERVE, RELEASE = "16", "17"

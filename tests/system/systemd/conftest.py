@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
+from tests.system.debian_packages import PackagesMissing
 from tests.system.debian_root import debian_root
-from tests.system.linux.guest_files import GuestFilesMissing
 from tests.system.systemd.machine import PACKAGES, SOURCE, USER, Machine, fresh_machine
 
 
@@ -28,7 +28,7 @@ def root(require_root: None, require_tool: Callable[[str], str], pytestconfig: p
     try:
         with debian_root(require_tool("debootstrap"), suite, progress, PACKAGES) as path:
             yield path
-    except GuestFilesMissing as error:
+    except PackagesMissing as error:
         pytest.fail(f"cannot build a root of Debian {suite}: {error}", pytrace=False)
 
 
