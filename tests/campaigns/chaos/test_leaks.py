@@ -7,6 +7,8 @@ import pytest
 from tests.campaigns.chaos.leaks.resources import ResourceHistory
 from tests.support.client_tools import run_script
 
+pytestmark = pytest.mark.sample("none")
+
 
 @pytest.mark.slow
 @pytest.mark.suite("tools")
