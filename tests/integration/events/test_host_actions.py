@@ -2,7 +2,11 @@
 
 import re
 
+import pytest
+
 from storage_model.reservations.persistent import ReservationType
+
+pytestmark = pytest.mark.sample("none")
 
 KIND = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.campaigns.simulation.management.catalog_scenarios import SCENARIOS, Scenario
 
-pytestmark = pytest.mark.sample("one case")
+pytestmark = pytest.mark.sample("none")
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda each: each.__name__)
