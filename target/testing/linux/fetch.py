@@ -56,10 +56,14 @@ _BASE_PACKAGES = (
 _PACKAGE = re.compile(r"[a-z0-9][a-z0-9+.-]*[a-z0-9+](=[0-9][A-Za-z0-9.+:~-]*)?")
 _FIRST_PROCESS = """#!/bin/sh -e
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin
-mount -n -t hostfs -o hostfs=/proc/self/cwd/ none /media
+mount -n -t hostfs -o hostfs=/proc/self/cwd/ none /media 2>/dev/null ||
+    mount -n -t hostfs -o /proc/self/cwd/ none /media
 . /media/init.sh
 """
-"""The file /init. It runs the script in the kernel's working directory, which is thus not part of the image."""
+"""The file /init. It runs the script in the kernel's working directory, which is thus not part of the image.
+
+Debian 12's mount has only the old system call, for which hostfs takes all options as the path.
+"""
 _INSTALL_SCRIPT = "install.sh"
 _STARTED = "install.sh has started"
 _LOST_WRITE = re.compile(r"(I/O|space allocation) error, dev ubd")
@@ -125,7 +129,8 @@ def _choose_suite() -> str:
     """Return the guest's suite. The machine's programs run with its C library, which must not be older than theirs."""
     if suite := os.environ.get(SUITE_VARIABLE):
         if not re.fullmatch("[a-z]+", suite):
-            raise GuestUnavailable(f"{SUITE_VARIABLE}: {quote(suite)} is not a suite", fix="use trixie or testing")
+            fix = "use bookworm, trixie or testing"
+            raise GuestUnavailable(f"{SUITE_VARIABLE}: {quote(suite)} is not a suite", fix=fix)
         return suite
     glibc = tuple(map(int, re.findall(r"\d+", platform.libc_ver()[1])[:2]))
     return STABLE_SUITE if glibc <= _STABLE_GLIBC else "testing"
@@ -170,6 +175,11 @@ def _build_image(lower: Guest, packages: Sequence[str], progress: Progress, entr
 def _extract_bootstrap(packages: Sequence[Path], tree: Path) -> None:
     """Create the root file system of the boot that installs the base system."""
     extract(packages, tree)
+    for name in "bin", "lib", "lib64", "sbin":
+        if not (tree / name).is_symlink():  # Debian 12 leaves the merge of /usr to its installer
+            run_tool(["cp", "-alT", tree / name, tree / "usr" / name])
+            shutil.rmtree(tree / name)
+            (tree / name).symlink_to(f"usr/{name}")
     run_tool(["chmod", "-R", "ug-s", tree])  # the files belong to this user, so mount would lose its privileges
     (tree / "media").mkdir(exist_ok=True)
     (tree / "init").write_text(_FIRST_PROCESS)

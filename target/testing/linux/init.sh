@@ -87,12 +87,13 @@ if [ -n "$FIRST_BOOT" ]; then
     for library in /usr/local/lib/*.so.*; do
         if [ -e "$library" ]; then ldconfig -X && break; fi
     done
-    /usr/lib/systemd/systemd-update-done
+    [ ! -e /usr/lib/systemd/systemd-update-done ] || /usr/lib/systemd/systemd-update-done # Debian 12 has none
 fi
 
 # An empty file cancels a unit. The first two would hide the machine's /tmp, and clean it. The others only take time:
 # a host has no screen, no keyboard and no EFI, and e2scrub has never run there.
-mkdir -p /run/systemd/system
+mkdir -p /run/systemd/system /run/tmpfiles.d
+: >/run/tmpfiles.d/tmp.conf # Debian 12 would empty /tmp at each boot
 for name in tmp.mount systemd-tmpfiles-clean.timer getty.target modprobe@drm.service modprobe@efi_pstore.service \
     e2scrub_reap.service; do
     : >/run/systemd/system/$name
