@@ -15,12 +15,37 @@ class LoopThread:
     def __init__(self, name: str, new_event_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop):
         self._loop = new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name=name, daemon=True)
+        self._is_thawed = threading.Event()
+        self._is_thawed.set()
         self._thread.start()
 
     @property
     def is_current(self) -> bool:
         """Whether the caller runs in this thread, in which a blocking method would never return."""
         return threading.current_thread() is self._thread
+
+    @property
+    def is_frozen(self) -> bool:
+        """True from :meth:`freeze` until :meth:`thaw`."""
+        return not self._is_thawed.is_set()
+
+    def freeze(self) -> None:
+        """Block the loop between two callbacks, so that it handles no socket and no timer."""
+        if self.is_frozen:
+            return
+        is_blocked = threading.Event()
+
+        async def block() -> None:
+            self._is_thawed.clear()
+            is_blocked.set()
+            self._is_thawed.wait()
+
+        self.submit(block())
+        is_blocked.wait()
+
+    def thaw(self) -> None:
+        """Let a frozen loop continue."""
+        self._is_thawed.set()
 
     def run[ResultT](self, coroutine: Coroutine[Any, Any, ResultT]) -> ResultT:
         """Run a coroutine on the loop, and block until it returns or raises."""
@@ -29,13 +54,16 @@ class LoopThread:
     def submit[ResultT](self, coroutine: Coroutine[Any, Any, ResultT]) -> Future[ResultT]:
         """Start a coroutine on the loop. Cancelling the returned future cancels the coroutine.
 
-        Raises UserError after :meth:`stop`.
+        Raises UserError after :meth:`stop`, and while the loop is frozen.
         """
         if self._loop.is_closed():
             coroutine.close()
             raise UserError(
                 f"the {self._thread.name} is closed", fix="use it before close() or the end of its with block"
             )
+        if self.is_frozen:
+            coroutine.close()
+            raise UserError(f"the {self._thread.name} is frozen", fix="call thaw() first")
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
 
     def call[ResultT](self, function: Callable[[], ResultT]) -> ResultT:

@@ -58,7 +58,7 @@ class SiteResources:
     def _list_site_routes(self, site: Site) -> list[web.RouteDef]:
         """Return the routes below ``/sites/NAME``: the site's own, and those of a single array that apply to it."""
         prefix = f"/sites/{site.name}"
-        methods = site.kill, site.stop, site.restart, site.isolate, site.reconnect
+        methods = site.kill, site.stop, site.restart, site.freeze, site.thaw, site.isolate, site.reconnect
         own = {f"/{method.__name__}": method for method in methods}
         routes = [web.post(prefix + path, partial(self._change, method)) for path, method in own.items()]
 

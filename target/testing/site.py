@@ -45,7 +45,7 @@ class _Login(NamedTuple):
 
 
 class Site(IscsiArray):
-    """The array at site ``name``, ``"a"`` or ``"b"``. It can be killed, restarted and isolated.
+    """The array at site ``name``, ``"a"`` or ``"b"``. It can be killed, restarted, frozen and isolated.
 
     ``urls`` and :meth:`device` address the array directly. In an :class:`ArrayPair`, ``shim_urls`` address the same
     LUNs through a shim. These admit any initiator without an account, whereas :meth:`host` logs in as a real host does.
@@ -83,6 +83,11 @@ class Site(IscsiArray):
     def __repr__(self) -> str:
         return f"<site {self.name}>"
 
+    def close(self) -> None:
+        """Thaw the site, and close it as :meth:`IscsiArray.close` does."""
+        self.thaw()
+        super().close()
+
     @property
     def public_urls(self) -> tuple[str, ...]:
         """The URL of each volume for an initiator under test: through the shim if the site has one."""
@@ -93,11 +98,13 @@ class Site(IscsiArray):
 
         Hosts and the peer only see their connections close. Writes in the page cache survive.
         """
+        self.thaw()
         if self.is_running:
             self.thread.run(self._crash())
 
     def stop(self) -> None:
         """Hand over to the peer and stop, as for ``systemctl stop``. Does nothing if the array is not running."""
+        self.thaw()
         if self.is_running:
             self.thread.run(self._leave())
 
@@ -110,6 +117,32 @@ class Site(IscsiArray):
         self.kill()
         self.thread.run(self._start())
         self.thread.run(self._testbed.lose_volatile_reservations())
+
+    def freeze(self) -> None:
+        """Stop the array and the shims of its URLs, as SIGSTOP would. Their connections stay open, but get no reply.
+
+        Until :meth:`thaw`, :meth:`kill` or :meth:`stop`, the members that need the array raise UserError.
+        """
+        if not self.is_frozen:
+            self._check_running()
+            self.thread.freeze()
+            log.info("site %s: frozen, as by SIGSTOP", self.name)
+
+    def thaw(self) -> None:
+        """Let a frozen site continue. Does nothing for another site."""
+        if self.is_frozen:
+            log.info("site %s: thawed", self.name)
+            self.thread.thaw()
+
+    @property
+    def is_frozen(self) -> bool:
+        """True from :meth:`freeze` until :meth:`thaw`."""
+        return self.thread.is_frozen
+
+    @property
+    def is_responsive(self) -> bool:
+        """True if the array is running, and not frozen."""
+        return self.is_running and not self.is_frozen
 
     def isolate(self) -> None:
         """Silently cut the site off from its peer and the witness. It keeps running, and hosts still reach it.
@@ -145,14 +178,14 @@ class Site(IscsiArray):
         return self.thread.call(pair.status)
 
     def list_statuses(self) -> list[PairStatus]:
-        """Return this array's status of each pair, or an empty list if the array is not running."""
+        """Return this array's status of each pair, or an empty list if the array is not responsive."""
 
         def collect() -> list[PairStatus]:
             if not self.is_running:
                 return []
             return [pair.status() for pair in self.pairs]
 
-        return self.thread.call(collect)
+        return [] if self.is_frozen else self.thread.call(collect)
 
     def host(self, lun: int = 0, name: str | None = None) -> Device:
         """Log in as a host from ``pairvol host add``: with CHAP, and through its own shim if there is a quorum disk.
@@ -233,6 +266,8 @@ class Site(IscsiArray):
     def _check_running(self) -> None:
         if not self.is_running:
             raise UserError(f"site {self.name} has been killed", fix="call restart() first")
+        if self.is_frozen:
+            raise UserError(f"site {self.name} is frozen", fix="call thaw() first")
 
     @property
     def testbed(self) -> Testbed:

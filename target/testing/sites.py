@@ -122,6 +122,7 @@ class TwoSites(ABC):
     def close(self) -> None:
         """Stop both sites. May be called more than once."""
         self._trace.is_log_paused = True
+        self.a.thaw()  # the other site's stop would wait for it
         self._exit_stack.close()
 
     @property
@@ -168,7 +169,7 @@ class TwoSites(ABC):
 
     def _list_standalone(self) -> list[Site]:
         """Return the sites that serve hosts alone, or none while a site still mirrors or has not decided."""
-        statuses = {site: site.status() for site in (self.a, self.b) if site.is_running}
+        statuses = {site: site.status() for site in (self.a, self.b) if site.is_responsive}
         serving = {site: status for site, status in statuses.items() if not _is_out_of_service(site, status)}
         is_decided = all(map(_is_standalone, serving.values()))
         return list(serving) if is_decided else []
@@ -265,7 +266,7 @@ class TwoSites(ABC):
     def _holds_at_both(self, condition: Callable[[PairStatus], bool]) -> bool:
         """Return False during a silent fault too, although the arrays' statuses do not show it until they time out."""
         is_reachable = not self.link.is_cut and all(
-            site.is_running and not site.is_isolated for site in (self.a, self.b)
+            site.is_responsive and not site.is_isolated for site in (self.a, self.b)
         )
         return is_reachable and all(map(condition, self._list_statuses()))
 
@@ -328,9 +329,9 @@ class ArrayPair(TwoSites):
 
     def find_owner(self) -> tuple[str, Site] | tuple[None, None]:
         """Return :attr:`owner` and :attr:`owner_site` as of one instant. Raises UserError if no site runs."""
-        statuses = [site.status() for site in (self.a, self.b) if site.is_running]
+        statuses = [site.status() for site in (self.a, self.b) if site.is_responsive]
         if not statuses:
-            raise UserError("both sites have been killed", fix="call restart() first")
+            raise UserError("both sites have been killed or frozen", fix="call restart() or thaw() first")
 
         latest = max(statuses, key=lambda status: status.epoch)  # one array may not know of the last change yet
         if latest.owner is None:
@@ -345,7 +346,8 @@ class ArrayPair(TwoSites):
         """
 
         def is_armed() -> bool:
-            if any(site.thread.call(partial(_is_armed_alone, site)) for site in (self.a, self.b)):
+            responsive = (site for site in (self.a, self.b) if site.is_responsive)
+            if any(site.thread.call(partial(_is_armed_alone, site)) for site in responsive):
                 return True
             return self._holds_at_both(_is_mirrored) and self.a.status().is_armed and self.b.status().is_armed
 
@@ -447,8 +449,8 @@ def _is_protected(status: PairStatus) -> bool:
 
 
 def _describe_site(site: Site) -> str:
-    if not site.is_running:
-        return "killed"
+    if not site.is_responsive:
+        return "frozen" if site.is_frozen else "killed"
     return " and ".join(map(_describe_pair, site.list_statuses())) or "no pairs"
 
 
