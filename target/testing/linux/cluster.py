@@ -99,6 +99,7 @@ class LinuxCluster:
         """The network of the nodes, to which a test can add clients."""
         self._has_quorum_disk = stop_after is None
         self._has_pacemaker = False
+        self._failed_repair: ClusterFailed | None = None
         self._are_online = f"crm_mon -1 | tee /dev/stderr | grep -qE 'Online: \\[( node[0-9]+){{{nodes}}} ]'"
         self._are_members = f"corosync-quorumtool -s | tee /dev/stderr | grep -qx 'Nodes: *{nodes}'"
         packages = (*CLUSTER_PACKAGES, *([packages] if isinstance(packages, str) else packages))
@@ -106,8 +107,7 @@ class LinuxCluster:
 
         with ExitStack() as stack:
             add_host = partial(network.add_host, packages=packages, memory=memory, kernel=kernel, shared=shared)
-            self.nodes = tuple(map(add_host, names))
-            """The hosts ``node1`` at site ``a``, ``node2`` at site ``b``, and so on. Each has its ``site``."""
+            self._nodes = tuple(map(add_host, names))
             stack.callback(self._for_each_node, LinuxHost.power_off)
             services = self._submit(self._start_services)
 
@@ -115,7 +115,7 @@ class LinuxCluster:
                 kind = QuorumSites if self._has_quorum_disk else ActiveActiveSites
                 self.sites: ArrayPair | ActiveActivePair = stack.enter_context(closing(kind(directory, sizes)))
                 """The two sites, with their link and their witness."""
-            for node, site in zip(self.nodes, cycle((self.sites.a, self.sites.b))):
+            for node, site in zip(self._nodes, cycle((self.sites.a, self.sites.b))):
                 node.site = site
             stack.callback(self._for_each_node, LinuxHost.power_off)  # also before the sites stop
 
@@ -127,15 +127,22 @@ class LinuxCluster:
         self._exit_stack.close()
 
     @property
+    def nodes(self) -> tuple[LinuxHost, ...]:
+        """The hosts ``node1`` at site ``a``, ``node2`` at site ``b``, and so on. Each has its ``site``."""
+        self._check_is_usable()
+        return self._nodes
+
+    @property
     def owner(self) -> LinuxHost:
         """The node that owns the quorum disk. Raises UserError if there is none.
 
         A node that is lost remains the owner until another one has won.
         """
+        self._check_is_usable()
         if not isinstance(self.sites, ArrayPair):
             raise UserError("a cluster that stops after Corosync has no quorum disk, and no owner", fix="use its nodes")
         name = self.sites.owner
-        for node in self.nodes:
+        for node in self._nodes:
             if node.initiator_name == name:
                 return node
         raise UserError("no node owns the quorum disk", fix="start the resource quorum, or call repair()")
@@ -144,12 +151,13 @@ class LinuxCluster:
     def standby(self) -> LinuxHost:
         """The first node at the site without the :attr:`owner`. Raises UserError if there is no owner."""
         site = self.owner.site
-        return next(node for node in self.nodes if node.site is not site)
+        return next(node for node in self._nodes if node.site is not site)
 
     def run(
         self, command: CommandLine, *, input: str | bytes = b"", timeout: float = RUN_SECONDS
     ) -> list[subprocess.CompletedProcess[str]]:
         """Run a command on all nodes at once, as :meth:`LinuxHost.run` does, and return their results."""
+        self._check_is_usable()
         return self._for_each_node(lambda node: node.run(command, input=input, timeout=timeout))
 
     def configure(self, statements: str, timeout: float = RUN_SECONDS) -> None:
@@ -157,9 +165,10 @@ class LinuxCluster:
 
         Raises ClusterFailed if crmsh rejects them, if a resource fails, or after ``timeout`` seconds.
         """
+        self._check_is_usable()
         if not self._has_pacemaker:
             raise UserError("Pacemaker does not run in this cluster", fix="call start_pacemaker() first")
-        node = next((node for node in self.nodes if node.is_running and not node.is_frozen), self.nodes[0])
+        node = next((node for node in self._nodes if node.is_running and not node.is_frozen), self._nodes[0])
 
         with _step("load Pacemaker's configuration"):
             node.run("cat >/run/update.crm; crm configure load update /run/update.crm", input=dedent(statements))
@@ -170,6 +179,7 @@ class LinuxCluster:
 
         Does nothing if it has been started before. Raises ClusterFailed.
         """
+        self._check_is_usable()
         if not self._has_pacemaker:
             self._for_each_node(_start_pacemaker)
             self._wait_for_first_election()
@@ -177,29 +187,44 @@ class LinuxCluster:
     def repair(self, timeout: float = RUN_SECONDS) -> None:
         """End every fault of the nodes and the sites, clear Pacemaker's failures, and wait until the cluster is ready.
 
-        The service is not moved back. Raises ClusterFailed if a step takes over ``timeout`` seconds.
+        The service is not moved back. Raises ClusterFailed if a step takes over ``timeout`` seconds. The nodes and the
+        methods of the cluster then raise that cause at once, so that no later test waits for a broken cluster.
         """
+        self._check_is_usable()
+        try:
+            self._repair(timeout)
+        except ClusterFailed as error:
+            self._failed_repair = error
+            raise
+
+    def _check_is_usable(self) -> None:
+        if self._failed_repair is not None:
+            raise ClusterFailed(f"the cluster is unusable since an earlier repair(): {self._failed_repair}")
+
+    def _repair(self, timeout: float) -> None:
         with _step("repair the sites"):
             self.sites.witness.start()
             self.sites.link.delay(0)
             self.sites.link.restore()
             for site in self.sites.a, self.sites.b:
+                site.thaw()
                 site.heal()
                 site.reconnect()
                 if not site.is_running:
                     site.restart()
 
-        for node in self.nodes:
+        for node in self._nodes:
             node.thaw()
         if isinstance(self.sites, ArrayPair) and self.sites.owner is not None:
             # If the heartbeat returned earlier, Pacemaker would find the group on both nodes, and restart it.
             with _step("wait until a former owner has stopped its resources"):
-                for node in self.nodes:
+                for node in self._nodes:
                     if node is not self.owner and node.is_running:
                         node.wait_until(_HAS_NO_RESOURCE, timeout)
-        for node in self.nodes:
-            node.restore()
-            node.power_on()
+        with _step("boot the nodes"):
+            for node in self._nodes:
+                node.restore()
+                node.power_on()
 
         with _step("wait for the nodes' paths and membership"):
             self._for_each_node(lambda node: node.wait_until(f"{_ARE_PATHS_UP}; {self._are_members}", timeout))
@@ -207,7 +232,7 @@ class LinuxCluster:
             with _step("wait for Pacemaker"):
                 self._for_each_node(lambda node: node.wait_until(self._are_online, timeout))
             with _step("clear Pacemaker's failures"):
-                self.nodes[0].wait_until(_CLEAN_UP, timeout)
+                self._nodes[0].wait_until(_CLEAN_UP, timeout)
         self._wait_for_sites(timeout)
 
     def _wait_for_sites(self, timeout: float) -> None:
@@ -222,7 +247,7 @@ class LinuxCluster:
                     time.sleep(_POLL_SECONDS)
 
     def _start_services(self, node: LinuxHost) -> None:
-        addresses = {each.name: each.address for each in self.nodes}
+        addresses = {each.name: each.address for each in self._nodes}
         corosync_conf = format_corosync_conf(addresses, has_quorum_disk=self._has_quorum_disk)
         with _step(f"boot {node.name}"):
             node.run("cat >/etc/corosync/corosync.conf", input=corosync_conf)
@@ -234,13 +259,13 @@ class LinuxCluster:
     def _set_up(self, services: Mapping[LinuxHost, Future[None]], files: str | None) -> None:
         """Attach each node's disks as soon as its ``services`` have started, and then start the resources."""
         with _step("add the hosts"):
-            scripts = {node: _add_host(node) for node in self.nodes}
+            scripts = {node: _add_host(node) for node in self._nodes}
 
         def set_up_node(node: LinuxHost) -> None:
             services[node].result()
             with _step(f"run the setup script on {node.name}"):
                 node.run(["sh"], input=scripts[node], env={"PATH": SYSTEM_PATH}, timeout=_SETUP_SECONDS)
-            if files is not None and node is self.nodes[0]:
+            if files is not None and node is self._nodes[0]:
                 with _step("create the file system"):
                     node.run(["mkfs.ext4", "-q", DATA_DEVICE])
 
@@ -248,8 +273,8 @@ class LinuxCluster:
         if self._has_quorum_disk:
             self._wait_for_first_election()
             with _step("load Pacemaker's configuration"):
-                self.nodes[0].run("cibadmin --modify --scope configuration --xml-pipe", input=format_resources(files))
-            _wait_for_resources(self.nodes[0], _SETUP_SECONDS)
+                self._nodes[0].run("cibadmin --modify --scope configuration --xml-pipe", input=format_resources(files))
+            _wait_for_resources(self._nodes[0], _SETUP_SECONDS)
         else:
             with _step("form Corosync's membership"):
                 self._for_each_node(lambda node: node.wait_until(self._are_members))
@@ -257,8 +282,8 @@ class LinuxCluster:
 
     def _wait_for_first_election(self) -> None:
         with _step("elect Pacemaker's DC"):
-            self.nodes[0].wait_until(self._are_online, _SETUP_SECONDS)
-            self.nodes[0].run("crm_attribute --name dc-deadtime --delete")
+            self._nodes[0].wait_until(self._are_online, _SETUP_SECONDS)
+            self._nodes[0].run("crm_attribute --name dc-deadtime --delete")
         self._has_pacemaker = True
 
     def _for_each_node[T](self, action: Callable[[LinuxHost], T]) -> list[T]:
@@ -268,8 +293,8 @@ class LinuxCluster:
 
     def _submit[T](self, action: Callable[[LinuxHost], T]) -> dict[LinuxHost, Future[T]]:
         """Start ``action`` in a thread for each node."""
-        pool = ThreadPoolExecutor(len(self.nodes), "pairvol-node")
-        results = {node: pool.submit(action, node) for node in self.nodes}
+        pool = ThreadPoolExecutor(len(self._nodes), "pairvol-node")
+        results = {node: pool.submit(action, node) for node in self._nodes}
         pool.shutdown(wait=False)  # Ctrl-C must not wait for the nodes' commands
         return results
 
