@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 _ACTIVE_SECONDS = 3.0
 """A host counts as active if it logged a record within this time."""
-_PAUSE_SECONDS = 1.0
+PAUSE_SECONDS = 1.0
 """A longer time between two records counts as an outage. The writer waits for 0.2 s after each."""
 
 
@@ -61,9 +61,15 @@ def silence(records: Iterable[Acknowledged], begin: float, end: float) -> float:
     return max(_list_intervals(records, begin, end))
 
 
-def measure(records: Iterable[Acknowledged], starts: Iterable[float], begin: float, end: float) -> Disruption:
-    """Return the outages and restarts between ``begin`` and ``end``."""
-    outages = tuple(seconds for seconds in _list_intervals(records, begin, end) if seconds > _PAUSE_SECONDS)
+def measure(
+    records: Iterable[Acknowledged],
+    starts: Iterable[float],
+    begin: float,
+    end: float,
+    min_seconds: float = PAUSE_SECONDS,
+) -> Disruption:
+    """Return the outages of over ``min_seconds`` and the restarts between ``begin`` and ``end``."""
+    outages = tuple(seconds for seconds in _list_intervals(records, begin, end) if seconds > min_seconds)
     return Disruption(outages, restarts=sum(begin < start <= end for start in starts))
 
 
@@ -85,5 +91,5 @@ def missing(records: Iterable[Acknowledged], file: str) -> set[int]:
         record.number
         for record in records
         if record.number >= len(lines)
-        or not re.fullmatch(rf"{record.number} (guest|node){record.host + 1} *", lines[record.number])
+        or not re.fullmatch(rf"{record.number} [a-z]+{record.host + 1} *", lines[record.number])
     }

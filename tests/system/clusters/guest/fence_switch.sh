@@ -14,7 +14,7 @@ case $action in
         touch "/share/switch-off-$node"
         for _ in $(seq 10); do
             sleep 1
-            ls /share | grep -qx "switch-off-$node" || exit 0 # unlike stat(2), a listing bypasses the guest's cache
+            [ -e "/share/switch-off-$node" ] || exit 0
         done
         exit 1
         ;;

@@ -1,3 +1,0 @@
-# Run the shell commands in /share/NAME.
-echo $$ >"/run/step-$STEP.pid"
-exec bash -euo pipefail "/share/$NAME"

@@ -1,9 +1,0 @@
-<primitive id="fence" class="stonith" type="fence_scsi">
-  <meta_attributes id="fence-m"><nvpair id="fm1" name="provides" value="unfencing"/></meta_attributes>
-  <instance_attributes id="fence-i">
-    <nvpair id="i1" name="devices" value="@FENCING_DISK@"/>
-    <nvpair id="i2" name="pcmk_host_list" value="guest1 guest2"/>
-    <nvpair id="i3" name="pcmk_reboot_action" value="off"/>
-    <nvpair id="i4" name="pcmk_monitor_action" value="metadata"/>
-  </instance_attributes>
-</primitive>

@@ -1,0 +1,197 @@
+"""The service of the cluster tests, which appends numbered records, and the checks that follow each fault."""
+
+import math
+import re
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from pairvol.testing import LinuxHost
+from tests.system.clusters.records import (
+    PAUSE_SECONDS,
+    Acknowledged,
+    Disruption,
+    active,
+    measure,
+    missing,
+    parse,
+    parse_starts,
+    twice,
+)
+
+RECOVERY_SECONDS = 300.0
+LONG_FAULT_SECONDS = 40
+"""Longer than a held command (20 s) and the agent's timeout for a renewal (15 s) together."""
+CLOSED_PATH_SECONDS = 5
+"""The time for which Linux waits for a session that has closed."""
+MAX_PAUSE_SECONDS = 8
+MAX_FREEZE_PAUSE_SECONDS = 20
+"""open-iscsi needs up to 10 s to notice a silent target, and multipath 5 s more to give up its path."""
+LOST_CHALLENGE = "Result of start operation for challenge on .*another node defends"
+FAILED_START = r"Result of start operation for \w+ on \w+: (?!ok|OK)"
+PROGRAMS = Path(__file__).with_name("guest")
+DATA = "/dev/pairvol/data"
+_DISTURBANCE = re.compile(r".*(?:Result of stop operation| shop\.service|I/O error,? (?:on )?dev dm-|EXT4-fs error).*")
+_RECORDS_OF_A_STEADY_WRITER = 10
+_SG_RESERVATION_CONFLICT = "24"
+_SG_UNIT_ATTENTION = "6"
+_PATHS = f"/sys/block/$(basename $(realpath {DATA}))/slaves"
+_IS_CALM = """
+    status=$(crm_mon -1 --inactive --exclude=fencing | tee /dev/stderr)
+    grep -qE 'Online: \\[( node[0-9]){{{nodes}}} ]' <<<$status
+    if grep -qE 'Failed|FAILED|Stopp|Starting|DC: NONE' <<<$status; then exit 1; fi"""
+
+
+def poll[T](condition: Callable[[], T], what: str, seconds: float = RECOVERY_SECONDS, interval: float = 0.5) -> T:
+    """Wait until ``condition`` returns a true value, and return that. Raises TimeoutError."""
+    deadline = time.monotonic() + seconds
+    while not (result := condition()):
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"waited {seconds:g} s for {what}")
+        time.sleep(interval)
+    return result
+
+
+def write_file(node: LinuxHost, path: str, text: str) -> None:
+    node.run(["install", "-D", "--mode=644", "/dev/stdin", path], input=text)
+
+
+def read_journal(node: LinuxHost, since: float) -> str:
+    return node.run(["journalctl", "--quiet", "--output=short-unix", f"--since=@{since:.3f}"]).stdout
+
+
+def wait_until_logged(node: LinuxHost, pattern: str) -> None:
+    """Wait for a line of the journal that matches ``pattern``, and that is newer than this call."""
+    follow = f"journalctl --follow --lines=all --since=@{time.time():.3f}"
+    node.run(f"grep -m1 -P '{pattern}' <({follow})", timeout=RECOVERY_SECONDS)
+
+
+def wait_until_stopped(node: LinuxHost) -> None:
+    """Wait until a former owner has stopped its resources, after which a returning heartbeat restarts nothing."""
+    node.wait_until("! crm_resource --locate --resource quorum | grep -w $HOSTNAME", RECOVERY_SECONDS)
+    node.run("! grep /srv/shop /proc/mounts")
+
+
+def wait_until_healthy(nodes: Sequence[LinuxHost], pattern: str = "") -> None:
+    """Wait until the sites of the first two nodes are HEALTHY, with ``pattern`` in their reports."""
+    deadline = time.monotonic() + RECOVERY_SECONDS
+    for node in nodes[:2]:
+        while (health := node.site.pairvol("health", check=False)).returncode or not re.search(pattern, health.stdout):
+            assert time.monotonic() < deadline, health.stdout + health.stderr
+            time.sleep(3)
+
+
+def wait_for_both_paths(node: LinuxHost) -> None:
+    command = f"""
+        [ $(cat /sys/class/iscsi_session/*/state | grep -c LOGGED_IN) = 2 ]
+        [ $(cat {_PATHS}/*/device/state | grep -c running) = 2 ]"""
+    node.wait_until(command, RECOVERY_SECONDS)
+
+
+def wait_for_usable_paths(node: LinuxHost) -> None:
+    """Wait until the node's map has both paths, and multipathd has registered each as usable."""
+    wait_for_both_paths(node)
+    node.wait_until(f"[ $(dmsetup status $(realpath {DATA}) | grep -oE '[0-9]:[0-9]+ A ' | wc -l) = 2 ]")
+
+
+def assert_fenced(node: LinuxHost) -> None:
+    """Assert that a WRITE(10) of block 0, which ext4 and LVM do not use, is refused on both paths of ``node``."""
+    wait_for_both_paths(node)
+    statuses = node.run(f"""
+        for path in $(ls {_PATHS}); do
+            status={_SG_UNIT_ATTENTION}
+            while [ $status = {_SG_UNIT_ATTENTION} ]; do
+                sg_raw -R -s 512 -i /dev/zero /dev/$path 2a 0 0 0 0 0 0 0 1 0 2>/dev/null && status=0 || status=$?
+            done
+            echo $status
+        done
+    """)
+    assert statuses.stdout.split() == [_SG_RESERVATION_CONFLICT] * 2, f"{node.name} is not fenced"
+
+
+class Service:
+    """The unit ``shop.service`` on ``nodes``. It appends to ``/srv/shop/records``.
+
+    The nodes must share ``directory``, in which each logs its acknowledged records, so that a power cut loses none.
+    ``report`` gets a line for each fault.
+    """
+
+    def __init__(self, nodes: Sequence[LinuxHost], directory: Path) -> None:
+        self.nodes = list(nodes)
+        self.report: Callable[[str], object] = print
+        self._directory = directory
+
+    def install(self, node: LinuxHost, pause_seconds: float = 0.2) -> None:
+        command = f"{sys.executable} -IS {PROGRAMS}/records.py /srv/shop/records {self._directory}/{node.name}"
+        unit = f"[Service]\nEnvironment=PAUSE_SECONDS={pause_seconds}\nExecStart={command}\n"
+        write_file(node, "/etc/systemd/system/shop.service", unit)
+        node.run("systemctl daemon-reload")
+
+    def read_log(self, node: LinuxHost) -> str:
+        log = self._directory / node.name
+        return log.read_text() if log.exists() else ""
+
+    def list_records(self, *nodes: LinuxHost) -> list[Acknowledged]:
+        """Return the acknowledged records of ``nodes``, by default of all."""
+        return [each for node in nodes or self.nodes for each in parse(self.read_log(node), self.nodes.index(node))]
+
+    def list_starts(self) -> list[float]:
+        return [start for node in self.nodes for start in parse_starts(self.read_log(node))]
+
+    def measure_since(self, begin: float, min_seconds: float = PAUSE_SECONDS) -> Disruption:
+        """Return the outages and restarts since ``begin``, in seconds since the Unix epoch."""
+        end = time.time()
+        return measure(self.list_records(), self.list_starts(), begin, end, min_seconds)
+
+    def keep_writing(self, node: LinuxHost, seconds: float = 0) -> None:
+        """Wait until ``node`` has written several records that are at least ``seconds`` later than this call."""
+        since = time.time() + seconds
+
+        def has_written() -> bool:
+            return sum(record.time > since for record in self.list_records(node)) > _RECORDS_OF_A_STEADY_WRITER
+
+        poll(has_written, f"records from {node.name}", RECOVERY_SECONDS + seconds)
+
+    def wait_for_owner(self) -> tuple[LinuxHost, LinuxHost]:
+        """Wait until one node writes, and all are online without failures. Return that node and a standby.
+
+        No command repairs Pacemaker, because the cluster must recover without an operator.
+        """
+        is_calm = _IS_CALM.format(nodes=len(self.nodes))
+        self.nodes[0].wait_until(f"{is_calm}\ncrm_resource --wait --timeout 30s\n{is_calm}", RECOVERY_SECONDS)
+        (number,) = poll(lambda: active(self.list_records(), time.time()), "a node that writes")
+        return self.nodes[number], self.nodes[1 - number % 2]
+
+    def assert_no_record_is_lost(self, reader: LinuxHost) -> None:
+        records = self.list_records()
+        assert records and not twice(records), "two nodes have written"
+        assert not missing(records, reader.run("dd if=/srv/shop/records bs=1M iflag=direct status=none").stdout)
+
+    def assert_undisturbed(self, node: LinuxHost, since: float) -> None:
+        """Assert that ``node`` has logged no stop of a resource and no I/O error since then, or since a later start."""
+        assert not _DISTURBANCE.findall(read_journal(node, max(since, *self.list_starts())))
+
+    @contextmanager
+    def surviving(self, *, restarts: int | range, max_pause: float = math.inf) -> Iterator[tuple[LinuxHost, LinuxHost]]:
+        """Yield the owner and the standby for a block that causes a fault and ends it. Then check the whole cluster.
+
+        A failover counts as one of the ``restarts``. ``max_pause`` limits the seconds between two records.
+        """
+        roles = self.wait_for_owner()
+        began = time.time()
+        yield roles
+
+        owner, standby = self.wait_for_owner()
+        wait_until_healthy(self.nodes, rf"owned by \S+:{owner.name}\b")
+        wait_for_usable_paths(owner)
+        self.keep_writing(owner)
+
+        disruption = self.measure_since(began)
+        self.report(f"{disruption}; whole after {time.time() - began:.0f} s")
+        self.assert_no_record_is_lost(owner)
+        assert_fenced(standby)
+        assert disruption.restarts in ([restarts] if isinstance(restarts, int) else restarts)
+        assert max(disruption.outage_seconds, default=0) <= max_pause
+        self.assert_undisturbed(owner, began)
