@@ -41,6 +41,8 @@ the 2 ms link, the physical limit of one command per round trip and queue slot. 
 replicating QEMU. The figures are medians of the rounds.
 """
 _EPILOG = """\
+scripts/bench --outages measures failovers under Pacemaker instead; it has its own --help.
+
 exit status: 0 success; 1 a limit of --check was missed, or a measurement failed;
 2 invalid arguments or missing tools; 130 interrupted
 """
