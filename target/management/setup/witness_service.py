@@ -29,6 +29,7 @@ from target.network.key_pair import KeyPair
 from target.network.tls import create_context
 from target.replication.witness.key_file import check_format
 from target.replication.witness.server import ServerCredentials, WitnessServer
+from target.runtime.memory_tuning import reclaiming_memory
 from target.runtime.signals import handle_signals
 from target.state.state_directory import check_is_private
 
@@ -220,7 +221,8 @@ async def _serve_until_signal(server: WitnessServer, on_ready: Callable[[], None
         try:
             sd_notify("READY=1")
             on_ready()
-            await stopping.wait()
+            async with reclaiming_memory():
+                await stopping.wait()
             sd_notify("STOPPING=1")
         finally:
             await server.stop()
