@@ -13,7 +13,7 @@ jobs:
   check:
     name: scripts/check-release
     runs-on: ubuntu-24.04
-    timeout-minutes: 160
+    timeout-minutes: 300
     # The stages need Debian's packages, and root for mounts, namespaces and loop devices.
     container:
       image: python:3.14-bookworm

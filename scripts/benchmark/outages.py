@@ -52,6 +52,8 @@ order disk-first Mandatory: disks:promote shop:start
 """
 _SHARED_STATEMENT = re.compile(r"^(?:property|rsc_defaults|primitive files|primitive server) .*\n", re.MULTILINE)
 
+type _Results = dict[tuple[str, str], list[float]]
+"""The seconds of each run, by the names of the contender and the fault."""
 type _Injection = Callable[[LinuxHost, LinuxHost], AbstractContextManager[object]]
 """A fault that lasts for a block. It gets the owner and the standby."""
 
@@ -166,7 +168,7 @@ def _measure(contender: _Contender, fault: _Fault) -> float:
     disruption = service.measure_since(began, _MIN_PAUSE_SECONDS)
     print(f"{contender.name}, {fault.name}: {disruption}", file=sys.stderr)
     service.assert_no_record_is_lost(survivor)
-    assert disruption.restarts == fault.is_failover, f"{disruption.restarts} restarts"
+    assert disruption.restarts == fault.is_failover, f"{fault.name}: the service started {disruption.restarts} times"
     return sum(disruption.outage_seconds)
 
 
@@ -182,7 +184,14 @@ def main() -> None:
     options = parser.parse_args()
     faults = [fault for fault in _FAULTS if fault.name in (options.faults or names)]
 
-    results: dict[tuple[str, str], list[float]] = {}
+    results: _Results = {}
+    try:
+        _measure_all(faults, options.runs, results)
+    finally:  # a failed run must not discard the earlier ones
+        _print_table(faults, results)
+
+
+def _measure_all(faults: list[_Fault], runs: int, results: _Results) -> None:
     for start, chosen in (_running_pairvol, faults), (_running_drbd, [each for each in faults if each.is_failover]):
         if not chosen:
             continue
@@ -190,9 +199,11 @@ def main() -> None:
         with tempfile.TemporaryDirectory() as directory, LinuxNetwork() as network:
             (logs := Path(directory, "logs")).mkdir()
             with start(network, Path(directory), logs) as contender:
-                for fault in chosen * options.runs:
+                for fault in chosen * runs:
                     results.setdefault((contender.name, fault.name), []).append(_measure(contender, fault))
 
+
+def _print_table(faults: Sequence[_Fault], results: _Results) -> None:
     print("| event | pairvol (s) | DRBD (s) | restarts of the service |\n|---|---|---|---|")
     for fault in faults:
         cells = [_format_seconds(results.get((name, fault.name), ())) for name in ("pairvol", "DRBD")]
@@ -202,5 +213,5 @@ def main() -> None:
 if __name__ == "__main__":
     try:
         main()
-    except (PairvolError, TimeoutError) as error:
+    except (PairvolError, TimeoutError, AssertionError) as error:
         sys.exit(f"scripts/bench: {error}")

@@ -4,6 +4,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
+from queue import SimpleQueue
 from typing import Any
 
 from storage_model.errors import UserError
@@ -15,8 +16,8 @@ class LoopThread:
     def __init__(self, name: str, new_event_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop):
         self._loop = new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name=name, daemon=True)
-        self._is_thawed = threading.Event()
-        self._is_thawed.set()
+        self._blocker: Future[None] | None = None
+        self._after_thaw: SimpleQueue[Coroutine[Any, Any, None] | None] = SimpleQueue()
         self._thread.start()
 
     @property
@@ -27,7 +28,7 @@ class LoopThread:
     @property
     def is_frozen(self) -> bool:
         """True from :meth:`freeze` until :meth:`thaw`."""
-        return not self._is_thawed.is_set()
+        return self._blocker is not None
 
     def freeze(self) -> None:
         """Block the loop between two callbacks, so that it handles no socket and no timer."""
@@ -36,16 +37,19 @@ class LoopThread:
         is_blocked = threading.Event()
 
         async def block() -> None:
-            self._is_thawed.clear()
             is_blocked.set()
-            self._is_thawed.wait()
+            if (first := self._after_thaw.get()) is not None:
+                await first
 
-        self.submit(block())
+        self._blocker = self.submit(block())
         is_blocked.wait()
 
-    def thaw(self) -> None:
-        """Let a frozen loop continue."""
-        self._is_thawed.set()
+    def thaw(self, first: Coroutine[Any, Any, None] | None = None) -> None:
+        """Let a frozen loop continue. It starts ``first`` before any other work, and the call waits for its end."""
+        blocker, self._blocker = self._blocker, None
+        if blocker is not None:
+            self._after_thaw.put(first)
+            blocker.result()
 
     def run[ResultT](self, coroutine: Coroutine[Any, Any, ResultT]) -> ResultT:
         """Run a coroutine on the loop, and block until it returns or raises."""

@@ -98,8 +98,9 @@ class Site(IscsiArray):
 
         Hosts and the peer only see their connections close. Writes in the page cache survive.
         """
-        self.thaw()
-        if self.is_running:
+        if self.is_frozen:
+            self.thread.thaw(self._crash())
+        elif self.is_running:
             self.thread.run(self._crash())
 
     def stop(self) -> None:
@@ -121,7 +122,8 @@ class Site(IscsiArray):
     def freeze(self) -> None:
         """Stop the array and the shims of its URLs, as SIGSTOP would. Their connections stay open, but get no reply.
 
-        Until :meth:`thaw`, :meth:`kill` or :meth:`stop`, the members that need the array raise UserError.
+        Until :meth:`thaw`, :meth:`kill` or :meth:`stop`, the members that need the array raise UserError. Its devices
+        and :meth:`pairvol` time out, as real clients do.
         """
         if not self.is_frozen:
             self._check_running()

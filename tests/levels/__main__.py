@@ -29,7 +29,7 @@ LEVELS = {
     "scripts/test": Level("Run the linters and the quick tests.", stages.TEST, 60, needs_root=False),
     ".ci/run": Level("Check a change. Needs root, and installs Debian packages.", stages.CI, 85, needs_root=True),
     "scripts/check-release": Level(
-        "Check a release. Needs root, and installs Debian packages.", stages.RELEASE, 150, needs_root=True
+        "Check a release. Needs root, and installs Debian packages.", stages.RELEASE, 290, needs_root=True
     ),
 }
 

@@ -9,11 +9,12 @@ from tests.levels.runner import Stage
 _WORKERS = min(len(os.sched_getaffinity(0)) + 1, 8)
 _QUICK_TESTS = "scripts/test -q --suite quick --ignore tests/test_architecture.py"  # scripts/check runs that file
 _SYSTEM_TESTS = "scripts/test --system -q --durations 20"
-_GUEST_TESTS = "scripts/test --system -v --no-header -o console_output_style=times"
+_GUEST_TESTS = "scripts/test --system -v --no-header -o console_output_style=times -o faulthandler_timeout=1800"
 _BIN = '"${PAIRVOL_VENV:-.venv}/bin"'
 _FETCH_GUEST = f"{_BIN}/pairvol guest fetch"
 _PACEMAKER = "pacemaker pacemaker-cli-utils resource-agents psmisc crmsh"
 _CLUSTER_LAYERS = (
+    "libxml2-utils",
     "pcs",
     "lvm2 mdadm fdisk xfsprogs",
     "lvm2 mdadm fdisk xfsprogs postgresql",
@@ -55,7 +56,12 @@ CI = (
 
 RELEASE = (
     *(stage for stage in CI if stage is not _CLUSTER),
-    replace(_CLUSTER, command=f"{_GUEST_TESTS} --suite clusters --numprocesses 2 --dist loadfile", after=("layers",)),
+    # The cluster tests limit the pauses of a service, so they run alone.
+    replace(
+        _CLUSTER,
+        command=f"{_GUEST_TESTS} --suite clusters --numprocesses 2 --dist loadfile",
+        after=("layers", "readme", "newest", "hosts", "upgrade"),
+    ),
     Stage("layers", " && ".join(_FETCH_LAYERS), after=("guest",)),
     Stage("hosts", f"{_BIN}/python scripts/bindings ceph && {_GUEST_TESTS} --suite hosts", after=("pages", "guest")),
     Stage("upgrade", f"{_SYSTEM_TESTS} --suite upgrade --fork-server", after=("readme",)),

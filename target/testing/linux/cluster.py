@@ -215,9 +215,9 @@ class LinuxCluster:
 
         for node in self._nodes:
             node.thaw()
-        if isinstance(self.sites, ArrayPair) and self.sites.owner is not None:
-            # If the heartbeat returned earlier, Pacemaker would find the group on both nodes, and restart it.
-            with _step("wait until a former owner has stopped its resources"):
+        # If the heartbeat returned earlier, Pacemaker would find the group on both nodes, and restart it.
+        with _step("wait until a former owner has stopped its resources"):
+            if isinstance(self.sites, ArrayPair) and self.sites.owner is not None:
                 for node in self._nodes:
                     if node is not self.owner and node.is_running:
                         node.wait_until(_HAS_NO_RESOURCE, timeout)

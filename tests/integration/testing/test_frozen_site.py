@@ -2,7 +2,7 @@
 
 import pytest
 
-from pairvol.testing import UserError
+from pairvol.testing import SessionError, UserError
 
 DATA = b"d" * 512
 
@@ -42,3 +42,16 @@ def test_sites_close_while_both_are_frozen(array_pair):
     array_pair.b.freeze()
     array_pair.close()
     assert not array_pair.a.is_running and not array_pair.b.is_running
+
+
+def test_killed_site_answers_no_command_that_has_arrived_while_it_was_frozen(active_active_pair):
+    site = active_active_pair.a
+    disk = site.device()
+    site.freeze()
+    inquiry = disk.submit("INQUIRY")
+    with pytest.raises(TimeoutError):
+        inquiry.result(timeout=0.2)
+
+    site.kill()
+    with pytest.raises(SessionError):
+        inquiry.result()

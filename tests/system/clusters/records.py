@@ -90,6 +90,11 @@ def missing(records: Iterable[Acknowledged], file: str) -> set[int]:
     return {
         record.number
         for record in records
-        if record.number >= len(lines)
-        or not re.fullmatch(rf"{record.number} [a-z]+{record.host + 1} *", lines[record.number])
+        if record.number >= len(lines) or _parse_line(lines[record.number]) != (record.number, record.host + 1)
     }
+
+
+def _parse_line(line: str) -> tuple[int, ...]:
+    """Return the number of a stored record and that in its writer's name, or nothing for any other line."""
+    found = re.fullmatch(r"(\d+) [a-z]+(\d+) *", line)
+    return tuple(map(int, found.groups())) if found else ()

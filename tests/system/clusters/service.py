@@ -6,6 +6,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 from pairvol.testing import LinuxHost
@@ -35,6 +36,7 @@ PROGRAMS = Path(__file__).with_name("guest")
 DATA = "/dev/pairvol/data"
 _DISTURBANCE = re.compile(r".*(?:Result of stop operation| shop\.service|I/O error,? (?:on )?dev dm-|EXT4-fs error).*")
 _RECORDS_OF_A_STEADY_WRITER = 10
+_TAIL_CHARACTERS = 1000
 _SG_RESERVATION_CONFLICT = "24"
 _SG_UNIT_ATTENTION = "6"
 _PATHS = f"/sys/block/$(basename $(realpath {DATA}))/slaves"
@@ -76,11 +78,19 @@ def wait_until_stopped(node: LinuxHost) -> None:
 
 def wait_until_healthy(nodes: Sequence[LinuxHost], pattern: str = "") -> None:
     """Wait until the sites of the first two nodes are HEALTHY, with ``pattern`` in their reports."""
-    deadline = time.monotonic() + RECOVERY_SECONDS
-    for node in nodes[:2]:
-        while (health := node.site.pairvol("health", check=False)).returncode or not re.search(pattern, health.stdout):
-            assert time.monotonic() < deadline, health.stdout + health.stderr
-            time.sleep(3)
+
+    def is_healthy(node: LinuxHost) -> bool:
+        health = node.site.pairvol("health", check=False)
+        reports.append(health.stdout + health.stderr)
+        return health.returncode == 0 and re.search(pattern, health.stdout) is not None
+
+    reports: list[str] = []
+    try:
+        for node in nodes[:2]:
+            poll(partial(is_healthy, node), f"HEALTHY at the site of {node.name}", interval=3)
+    except TimeoutError as error:
+        error.add_note(reports[-1])
+        raise
 
 
 def wait_for_both_paths(node: LinuxHost) -> None:
@@ -150,7 +160,9 @@ class Service:
         since = time.time() + seconds
 
         def has_written() -> bool:
-            return sum(record.time > since for record in self.list_records(node)) > _RECORDS_OF_A_STEADY_WRITER
+            # Only the end, because the arrays of a fixture share the interpreter lock with this poll.
+            latest = parse(self.read_log(node)[-_TAIL_CHARACTERS:], 0)
+            return sum(record.time > since for record in latest) > _RECORDS_OF_A_STEADY_WRITER
 
         poll(has_written, f"records from {node.name}", RECOVERY_SECONDS + seconds)
 
@@ -167,7 +179,8 @@ class Service:
     def assert_no_record_is_lost(self, reader: LinuxHost) -> None:
         records = self.list_records()
         assert records and not twice(records), "two nodes have written"
-        assert not missing(records, reader.run("dd if=/srv/shop/records bs=1M iflag=direct status=none").stdout)
+        stored = reader.run("dd if=/srv/shop/records bs=1M iflag=direct status=none").stdout
+        assert not (lost := missing(records, stored)), f"{len(lost)} records are lost, from {min(lost)} on"
 
     def assert_undisturbed(self, node: LinuxHost, since: float) -> None:
         """Assert that ``node`` has logged no stop of a resource and no I/O error since then, or since a later start."""
@@ -180,6 +193,7 @@ class Service:
         A failover counts as one of the ``restarts``. ``max_pause`` limits the seconds between two records.
         """
         roles = self.wait_for_owner()
+        self.assert_no_record_is_lost(roles[0])  # or an earlier test has failed
         began = time.time()
         yield roles
 

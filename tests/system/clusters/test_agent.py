@@ -13,28 +13,28 @@ AGENTS = "/usr/lib/ocf/resource.d/pairvol"
 QUORUM_DISK = "/dev/pairvol/quorum"
 
 
-@pytest.fixture(scope="module")
-def cluster(module_linux_cluster):
-    """A cluster in which Pacemaker has stopped."""
-    cluster = module_linux_cluster(files="/srv/shop")
+def stop_pacemaker(cluster):
     cluster.run("systemctl stop pacemaker")
     return cluster
 
 
-def test_queued_writes_of_a_former_owner_never_land_without_the_agent(cluster):
+@pytest.fixture(scope="module")
+def cluster(module_linux_cluster):
+    return stop_pacemaker(module_linux_cluster(files="/srv/shop", packages=["libxml2-utils"]))  # for ocf-tester
+
+
+def test_queued_writes_of_a_former_owner_never_land_without_the_agent(linux_cluster):
+    cluster = stop_pacemaker(linux_cluster())
     former, winner = cluster.nodes
     reserve, release = (f"sg_raw {QUORUM_DISK} {code} 0 0 0 0 0" for code in (16, 17))
     check_data = f"dd if={DATA} bs=1M count=1 iflag=direct status=none | cmp - <(yes | head -c 1M)"
     former.wait_until(reserve)
-    former.run(f"dd if={DATA} of=/root/start bs=1M count=1 iflag=direct")
     queue_writes_and_freeze(former, DATA, DATA, cluster.sites.a, cluster.sites.b)
 
-    try:
-        winner.run(f"sg_reset --device --no-esc {QUORUM_DISK}")
-        winner.wait_until(reserve)
-        winner.run(f"dd if=<(yes) of={DATA} bs=1M count=1 iflag=fullblock oflag=direct")
-    finally:
-        former.thaw()
+    winner.run(f"sg_reset --device --no-esc {QUORUM_DISK}")
+    winner.wait_until(reserve)
+    winner.run(f"dd if=<(yes) of={DATA} bs=1M count=1 iflag=fullblock oflag=direct")
+    former.thaw()
     former.wait_until("! pgrep -x dd")
     winner.run(check_data)
 
@@ -43,9 +43,6 @@ def test_queued_writes_of_a_former_owner_never_land_without_the_agent(cluster):
     former.wait_until(reserve)
     former.run(f"sync; {check_data}")
     assert_fenced(winner)
-
-    former.run(f"dd if=/root/start of={DATA} bs=1M oflag=direct")  # the other tests need the file system
-    former.wait_until(release)
 
 
 @pytest.mark.covers("Resource agents")

@@ -22,7 +22,9 @@ pytestmark = [pytest.mark.system, pytest.mark.suite("clusters")]
 HIDING_RULES = "/etc/udev/rules.d/63-z-pairvol.rules"
 STORES = {"lvm": "loop0", "raid": "loop1", "partitioned": "loop2"}
 # udev has no IDs for these disks. The ID of the machine's own disk begins with that of a store.
+# LVM would not activate a partition of a loop device as it does that of a disk.
 SERIAL_NUMBERS = """\
+KERNEL=="loop2p1", ENV{LVM_LOOP_PV_ACTIVATED}="1"
 KERNEL=="loop[0-2]", SYMLINK+="disk/by-id/serial-%k"
 KERNEL=="loop3", SYMLINK+="disk/by-id/serial-loop02"
 """

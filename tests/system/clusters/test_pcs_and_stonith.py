@@ -1,5 +1,7 @@
 """The variants "Use pcs" and "Use beside STONITH" of ``pacemaker-operations.md``. The test is the power switch."""
 
+from contextlib import contextmanager
+
 import pytest
 
 from target.testing.linux.fetch import CLUSTER_PACKAGES
@@ -8,6 +10,7 @@ from tests.system.clusters.service import LONG_FAULT_SECONDS, PROGRAMS, RECOVERY
 
 pytestmark = [pytest.mark.system, pytest.mark.suite("clusters")]
 
+COROSYNC_CONF = "/etc/corosync/corosync.conf"
 PASSWORD = "password-of-the-test"
 WITHOUT_QUORUM = "crm_mon -1 | grep 'partition WITHOUT quorum'"
 
@@ -34,15 +37,24 @@ def set_up_machines():
     return set_up
 
 
-@pytest.fixture
-def with_stonith(machines):
+@contextmanager
+def using_stonith(machines):
     with machines.service.surviving(restarts=0) as (owner, _):
         owner.run("pcs stonith create switch fence_switch pcmk_host_list='node1 node2' --force --wait")
+        machines.for_each(lambda node: node.run(f"sed -i.pcs /consensus/d {COROSYNC_CONF}"))
+        owner.run("corosync-cfgtool -R")
         machines.follow("Use beside STONITH", as_node1=owner)
-    yield machines
+    yield
 
-    if owner.is_running:
-        owner.run("pcs property set stonith-enabled=false no-quorum-policy=ignore --force; pcs stonith delete switch")
+    machines.for_each(lambda node: node.run(f"mv {COROSYNC_CONF}.pcs {COROSYNC_CONF}"))
+    owner.run("""
+        corosync-cfgtool -R
+        crm_attribute --name stonith-enabled --update false
+        crm_attribute --name no-quorum-policy --update ignore
+        crm_attribute --name priority-fencing-delay --delete
+        crm_resource --resource shop --meta --delete-parameter priority
+        pcs stonith delete switch
+    """)
     for request in machines.directory.glob("switch-off-*"):
         request.unlink()
 
@@ -63,10 +75,9 @@ def test_service_fails_over_without_stonith(machines):
 
 
 @pytest.mark.covers("Use beside STONITH")
-def test_owner_switches_the_standby_off_if_the_heartbeat_is_cut(with_stonith):
+def test_owner_switches_the_standby_off_if_the_heartbeat_is_cut(machines):
     """The standby then boots without a heartbeat, and must not fence the owner in turn."""
-    machines = with_stonith
-    with machines.service.surviving(restarts=0) as (owner, standby), corosync_cut(owner):
+    with using_stonith(machines), machines.service.surviving(restarts=0) as (owner, standby), corosync_cut(owner):
         request = wait_for_switch_off(machines, standby)
         standby.power_off()
         request.unlink()
@@ -79,9 +90,8 @@ def test_owner_switches_the_standby_off_if_the_heartbeat_is_cut(with_stonith):
 
 
 @pytest.mark.covers("Confirm the loss of a site")
-def test_service_moves_after_the_confirmation_of_a_lost_site(with_stonith):
-    machines = with_stonith
-    with machines.service.surviving(restarts=1) as (owner, standby):
+def test_service_moves_after_the_confirmation_of_a_lost_site(machines):
+    with using_stonith(machines), machines.service.surviving(restarts=1) as (owner, standby):
         owner.power_off()
         wait_for_switch_off(machines, owner)
         machines.follow("Confirm the loss of a site", as_node1=owner)
@@ -90,9 +100,8 @@ def test_service_moves_after_the_confirmation_of_a_lost_site(with_stonith):
 
 
 @pytest.mark.covers("Start one node alone")
-def test_one_node_starts_alone(with_stonith):
-    machines = with_stonith
-    with machines.service.surviving(restarts=1) as (owner, standby):
+def test_one_node_starts_alone(machines):
+    with using_stonith(machines), machines.service.surviving(restarts=1) as (owner, standby):
         standby.power_off()
         owner.power_off()
         owner.power_on()

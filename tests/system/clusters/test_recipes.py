@@ -202,7 +202,7 @@ def test_gfs2_continues_at_one_node_after_a_site_loss(start, lose_primary_site):
     settings += "connect keys node=1 plug=a1\nconnect keys node=2 plug=a2\nunfence keys\n"
     for node in cluster.nodes:
         write_file(node, "/etc/dlm/dlm.conf", settings)
-    cluster.run("systemctl disable --quiet sbd; systemctl start dlm")
+    cluster.run("systemctl disable --quiet sbd sbd_remote; systemctl start dlm")
     for node in cluster.nodes:
         node.wait_until("[ $(dlm_tool status | grep -c '^node .* M ') = 2 ]")
     cluster.run(f"mount --mkdir -t gfs2 {DATA} /srv/shop; systemctl start shop")

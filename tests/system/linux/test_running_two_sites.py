@@ -87,7 +87,7 @@ def run_on_paths(host: LinuxHost, wwid: str, command: str) -> list[str]:
     listed = host.run("multipathd show paths raw format '%d %w'").stdout
     outputs = []
     for name in re.findall(rf"^(\w+) {wwid}$", listed, re.MULTILINE):
-        host.wait_until(f"sg_turs /dev/{name}")
+        host.wait_until(f"sg_raw /dev/{name} 0 0 0 0 0 0")  # sg_turs 1.48 sends no command
         outputs.append(host.run(f"{command} /dev/{name}").stdout)
     return sorted(outputs)
 
