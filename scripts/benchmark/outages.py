@@ -20,10 +20,10 @@ from statistics import median
 from pairvol.testing import LinuxCluster, LinuxHost, LinuxNetwork
 from storage_model.errors import PairvolError
 from target.testing.linux.cluster_files import format_corosync_conf
+from tests.support.clusters.faults import site_without_power, start_service
+from tests.support.clusters.machines import add_disks
+from tests.support.clusters.service import DATA, RECOVERY_SECONDS, Service, wait_until_healthy, write_file
 from tests.support.pages import find_section
-from tests.system.clusters.faults import site_without_power, start_service
-from tests.system.clusters.machines import add_disks
-from tests.system.clusters.service import DATA, RECOVERY_SECONDS, Service, wait_until_healthy, write_file
 
 _COMMIT_INTERVAL_SECONDS = 0.05
 _MIN_PAUSE_SECONDS = 0.25

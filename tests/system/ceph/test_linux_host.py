@@ -7,9 +7,9 @@ import time
 import pytest
 
 from tests.support.cli import cli
+from tests.support.clusters.records import parse_errors
+from tests.support.clusters.service import RECOVERY_SECONDS, Service, write_file
 from tests.support.pages import page
-from tests.system.clusters.records import parse_errors
-from tests.system.clusters.service import RECOVERY_SECONDS, Service, write_file
 
 pytestmark = [pytest.mark.system, pytest.mark.suite("ceph", "hosts")]
 

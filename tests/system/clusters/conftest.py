@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from pairvol.testing import LinuxNetwork
-from tests.system.clusters.faults import start_service
+from tests.support.clusters.faults import start_service
 
 
 @pytest.fixture(scope="module")

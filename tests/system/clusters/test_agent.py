@@ -3,9 +3,9 @@
 import pytest
 
 from tests.campaigns.simulation.mutants import apply_mutant
-from tests.system.clusters.faults import queue_writes_and_freeze, start_service
-from tests.system.clusters.records import twice
-from tests.system.clusters.service import DATA, assert_fenced, poll
+from tests.support.clusters.faults import queue_writes_and_freeze, start_service
+from tests.support.clusters.records import twice
+from tests.support.clusters.service import DATA, assert_fenced, poll
 
 pytestmark = [pytest.mark.system, pytest.mark.suite("clusters")]
 

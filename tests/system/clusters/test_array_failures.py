@@ -6,8 +6,8 @@ import time
 import pytest
 
 from initiator_shim.resource_agent.ownership import RENEWAL_TIMEOUT_SECONDS
-from tests.system.clusters.faults import heartbeat_cut, site_without_power
-from tests.system.clusters.service import (
+from tests.support.clusters.faults import heartbeat_cut, site_without_power
+from tests.support.clusters.service import (
     CLOSED_PATH_SECONDS,
     LONG_FAULT_SECONDS,
     MAX_FREEZE_PAUSE_SECONDS,

@@ -8,8 +8,8 @@ import pytest
 
 from pairvol.testing import ClusterFailed
 from target.volumes.linux.file_system import PageCache
+from tests.support.clusters.service import assert_fenced
 from tests.support.pages import page
-from tests.system.clusters.service import assert_fenced
 
 pytestmark = [pytest.mark.system, pytest.mark.suite("clusters")]
 

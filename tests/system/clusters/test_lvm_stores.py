@@ -6,9 +6,9 @@ from contextlib import contextmanager
 import pytest
 
 from target.testing.linux.fetch import CLUSTER_PACKAGES
-from tests.system.clusters.machines import SERVER_PACKAGES, Machines, add_disks, run_as_typed
-from tests.system.clusters.records import parse_errors, silence
-from tests.system.clusters.service import wait_until_healthy
+from tests.support.clusters.machines import SERVER_PACKAGES, Machines, add_disks, run_as_typed
+from tests.support.clusters.records import parse_errors, silence
+from tests.support.clusters.service import wait_until_healthy
 
 pytestmark = [pytest.mark.system, pytest.mark.suite("clusters")]
 

@@ -6,10 +6,10 @@ import time
 import pytest
 
 from target.testing.linux.fetch import CLUSTER_PACKAGES
+from tests.support.clusters.machines import SERVER_PACKAGES, Machines, run_as_typed
+from tests.support.clusters.service import poll, read_journal, wait_until_healthy, wait_until_stopped, write_file
 from tests.support.page_commands import list_commands
 from tests.support.pages import find_section
-from tests.system.clusters.machines import SERVER_PACKAGES, Machines, run_as_typed
-from tests.system.clusters.service import poll, read_journal, wait_until_healthy, wait_until_stopped, write_file
 
 pytestmark = [pytest.mark.system, pytest.mark.suite("clusters")]
 

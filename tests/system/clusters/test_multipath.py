@@ -6,9 +6,9 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.system.clusters.faults import start_service
-from tests.system.clusters.records import parse_errors
-from tests.system.clusters.service import LONG_FAULT_SECONDS, MAX_FREEZE_PAUSE_SECONDS, RECOVERY_SECONDS, Service
+from tests.support.clusters.faults import start_service
+from tests.support.clusters.records import parse_errors
+from tests.support.clusters.service import LONG_FAULT_SECONDS, MAX_FREEZE_PAUSE_SECONDS, RECOVERY_SECONDS, Service
 
 pytestmark = [pytest.mark.system, pytest.mark.suite("clusters")]
 

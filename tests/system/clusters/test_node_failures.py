@@ -5,8 +5,8 @@ import time
 
 import pytest
 
-from tests.system.clusters.faults import heartbeat_cut, queue_writes_and_freeze, site_without_power
-from tests.system.clusters.service import (
+from tests.support.clusters.faults import heartbeat_cut, queue_writes_and_freeze, site_without_power
+from tests.support.clusters.service import (
     DATA,
     LOST_CHALLENGE,
     MAX_PAUSE_SECONDS,

@@ -6,8 +6,7 @@ import time
 import pytest
 
 from target.testing.linux.fetch import CLUSTER_PACKAGES
-from tests.support.page_commands import PLACEHOLDERS
-from tests.system.clusters.machines import (
+from tests.support.clusters.machines import (
     SERVER_PACKAGES,
     Machines,
     add_disks,
@@ -15,7 +14,8 @@ from tests.system.clusters.machines import (
     run_as_typed,
     shut_down,
 )
-from tests.system.clusters.service import write_file
+from tests.support.clusters.service import write_file
+from tests.support.page_commands import PLACEHOLDERS
 
 pytestmark = [pytest.mark.system, pytest.mark.suite("clusters")]
 

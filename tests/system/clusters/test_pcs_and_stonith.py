@@ -5,8 +5,8 @@ from contextlib import contextmanager
 import pytest
 
 from target.testing.linux.fetch import CLUSTER_PACKAGES
-from tests.system.clusters.machines import Machines, corosync_cut
-from tests.system.clusters.service import LONG_FAULT_SECONDS, PROGRAMS, RECOVERY_SECONDS, poll
+from tests.support.clusters.machines import Machines, corosync_cut
+from tests.support.clusters.service import LONG_FAULT_SECONDS, PROGRAMS, RECOVERY_SECONDS, poll
 
 pytestmark = [pytest.mark.system, pytest.mark.suite("clusters")]
 

@@ -10,8 +10,8 @@ from collections import Counter
 
 import pytest
 
-from tests.system.clusters.records import parse_errors
-from tests.system.clusters.service import CLOSED_PATH_SECONDS, PROGRAMS, RECOVERY_SECONDS, Service, poll
+from tests.support.clusters.records import parse_errors
+from tests.support.clusters.service import CLOSED_PATH_SECONDS, PROGRAMS, RECOVERY_SECONDS, Service, poll
 
 pytestmark = [pytest.mark.system, pytest.mark.suite("clusters")]
 

@@ -5,10 +5,10 @@ import time
 
 import pytest
 
+from tests.support.clusters.faults import SERVER, site_without_power
+from tests.support.clusters.records import active
+from tests.support.clusters.service import DATA, RECOVERY_SECONDS, Service, poll, write_file
 from tests.support.pages import page
-from tests.system.clusters.faults import SERVER, site_without_power
-from tests.system.clusters.records import active
-from tests.system.clusters.service import DATA, RECOVERY_SECONDS, Service, poll, write_file
 
 pytestmark = [pytest.mark.system, pytest.mark.suite("clusters")]
 

@@ -7,9 +7,9 @@ import pytest
 from storage_model.process.version import PREVIOUS_RELEASE, RELEASE
 from target.cli.systemd import INSTALLED_COMMAND, INSTALLED_UNITS
 from target.testing.harness.processes import ROOT
+from tests.support.clusters.machines import Machines
+from tests.support.clusters.service import DATA, assert_fenced, read_journal, wait_for_usable_paths
 from tests.support.page_commands import Command
-from tests.system.clusters.machines import Machines
-from tests.system.clusters.service import DATA, assert_fenced, read_journal, wait_for_usable_paths
 from tests.upgrade.history import export_release
 
 pytestmark = [pytest.mark.system, pytest.mark.suite("clusters")]

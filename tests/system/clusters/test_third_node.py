@@ -2,9 +2,9 @@
 
 import pytest
 
+from tests.support.clusters.machines import Machines, run_as_typed
+from tests.support.clusters.service import RECOVERY_SECONDS, assert_fenced, write_file
 from tests.support.page_commands import list_commands, parse_setup_line
-from tests.system.clusters.machines import Machines, run_as_typed
-from tests.system.clusters.service import RECOVERY_SECONDS, assert_fenced, write_file
 
 pytestmark = [pytest.mark.system, pytest.mark.suite("clusters")]
 

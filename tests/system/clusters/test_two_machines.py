@@ -5,8 +5,8 @@ import time
 
 import pytest
 
-from tests.system.clusters.machines import Machines, assert_clean_shutdowns, corosync_cut, shut_down
-from tests.system.clusters.service import FAILED_START, MAX_PAUSE_SECONDS, read_journal, wait_until_logged
+from tests.support.clusters.machines import Machines, assert_clean_shutdowns, corosync_cut, shut_down
+from tests.support.clusters.service import FAILED_START, MAX_PAUSE_SECONDS, read_journal, wait_until_logged
 
 pytestmark = [pytest.mark.system, pytest.mark.suite("clusters")]
 

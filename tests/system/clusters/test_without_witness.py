@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.system.clusters.machines import Machines
-from tests.system.clusters.service import FAILED_START, LONG_FAULT_SECONDS, MAX_PAUSE_SECONDS, wait_until_logged
+from tests.support.clusters.machines import Machines
+from tests.support.clusters.service import FAILED_START, LONG_FAULT_SECONDS, MAX_PAUSE_SECONDS, wait_until_logged
 
 pytestmark = [pytest.mark.system, pytest.mark.suite("clusters"), pytest.mark.covers("Without a witness")]
 

@@ -4,7 +4,7 @@ import itertools
 
 from target.testing.harness.processes import ROOT
 from target.testing.linux.host import LinuxHost
-from tests.system.clusters.records import Acknowledged, missing, parse, parse_errors
+from tests.support.clusters.records import Acknowledged, missing, parse, parse_errors
 
 _PART_SECTORS = 32768
 _LOG = "/run/acknowledged"
@@ -21,7 +21,7 @@ class Writer:
             mkfs.ext4 -q -E nodiscard /dev/mapper/own
             mount /dev/mapper/own /mnt
             touch {_LOG}
-            PAUSE_SECONDS=0.05 python {ROOT}/tests/system/clusters/guest/records.py /mnt/records {_LOG} &
+            PAUSE_SECONDS=0.05 python {ROOT}/tests/support/clusters/guest/records.py /mnt/records {_LOG} &
         """)
 
     def list_records(self) -> list[Acknowledged]:

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from pairvol.testing import LinuxCluster, LinuxHost, Site
-from tests.system.clusters.service import RECOVERY_SECONDS, Service
+from tests.support.clusters.service import RECOVERY_SECONDS, Service
 
 SERVER = "primitive server systemd:shop op start timeout=100s op stop timeout=100s op monitor interval=10s timeout=100s"
 

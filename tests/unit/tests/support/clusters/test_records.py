@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.system.clusters.records import (
+from tests.support.clusters.records import (
     Acknowledged,
     active,
     measure,

@@ -13,9 +13,9 @@ from pathlib import Path
 from pairvol.testing import LinuxHost, LinuxNetwork
 from target.testing.linux.fetch import CLUSTER_PACKAGES
 from target.testing.linux.host import SYSTEM_PATH
+from tests.support.clusters.service import RECOVERY_SECONDS, Service, poll, read_journal, write_file
 from tests.support.page_commands import PLACEHOLDERS, Command, list_commands
 from tests.support.pages import find_section
-from tests.system.clusters.service import RECOVERY_SECONDS, Service, poll, read_journal, write_file
 
 SERVER_PACKAGES = ("lvm2", "mdadm", "fdisk", "xfsprogs")
 _WITNESS_ADDRESS = "192.0.2.9"

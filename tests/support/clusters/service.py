@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from pairvol.testing import LinuxHost
-from tests.system.clusters.records import (
+from tests.support.clusters.records import (
     PAUSE_SECONDS,
     Acknowledged,
     Disruption,
