@@ -41,6 +41,7 @@ NOT_RUN = {
     "target/docs/quorum-disk.md": 5,
     "target/docs/volumes.md": 3,
     "tests/campaigns/README.md": 5,
+    "tests/system/clusters/README.md": 1,
 }
 """The number of excluded blocks on each page. Exclude a block only if it needs root, other software or hours."""
 

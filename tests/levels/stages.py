@@ -59,7 +59,7 @@ RELEASE = (
     # The cluster tests limit the pauses of a service, so they run alone.
     replace(
         _CLUSTER,
-        command=f"{_GUEST_TESTS} --suite clusters --numprocesses 2 --dist loadfile",
+        command=f"{_GUEST_TESTS} --suite failover --suite clusters --numprocesses 2 --dist loadfile",
         after=("layers", "readme", "newest", "hosts", "upgrade"),
     ),
     Stage("layers", " && ".join(_FETCH_LAYERS), after=("guest",)),
