@@ -85,7 +85,8 @@ def test_examples_of_the_manual_are_cluster_tests():
 def test_example_of_the_readme_is_a_cluster_test():
     tests = (ROOT / "tests/system/clusters/test_linux_cluster.py").read_text()
     (example,) = (block.text for block in page("README.md").blocks if "linux_cluster" in block.text)
-    assert example.removeprefix("# test_cluster.py\n").strip() + "\n\n\n" in tests
+    definitions = re.sub(r"(?m)^@pytest\.mark\.suite.*\n", "", tests).split("\n\n\n")
+    assert example.removeprefix("# test_cluster.py\n").strip() in definitions
 
 
 @pytest.mark.parametrize(

@@ -78,9 +78,6 @@ class SiteOnNode:
     def stop(self) -> None:
         self._node.run("systemctl stop pairvol", timeout=RECOVERY_SECONDS)
 
-    def kill(self) -> None:
-        self._node.run("systemctl kill --signal=KILL pairvol; systemctl stop pairvol")
-
     def restart(self) -> None:
         self._node.run("systemctl restart pairvol")
 
