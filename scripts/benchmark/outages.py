@@ -22,7 +22,8 @@ from storage_model.errors import PairvolError
 from target.testing.linux.cluster_files import format_corosync_conf
 from tests.support.clusters.faults import site_without_power, start_service
 from tests.support.clusters.machines import add_disks
-from tests.support.clusters.service import DATA, RECOVERY_SECONDS, Service, wait_until_healthy, write_file
+from tests.support.clusters.service import DATA, RECOVERY_SECONDS, Service, wait_until_healthy
+from tests.support.guide_hosts import write_file
 from tests.support.pages import find_section
 
 _COMMIT_INTERVAL_SECONDS = 0.05

@@ -12,22 +12,12 @@ from pathlib import Path
 
 from pairvol.testing import LinuxHost, LinuxNetwork
 from target.testing.linux.fetch import CLUSTER_PACKAGES
-from target.testing.linux.host import SYSTEM_PATH
-from tests.support.clusters.service import RECOVERY_SECONDS, Service, poll, read_journal, write_file
-from tests.support.page_commands import PLACEHOLDERS, Command, list_commands
+from tests.support.clusters.service import RECOVERY_SECONDS, Service, poll, read_journal
+from tests.support.guide_hosts import GuideHosts, write_file
+from tests.support.page_commands import Command, list_commands
 from tests.support.pages import find_section
 
 SERVER_PACKAGES = ("lvm2", "mdadm", "fdisk", "xfsprogs")
-_WITNESS_ADDRESS = "192.0.2.9"
-_ADDRESS_UNIT = """
-[Unit]
-Before=network-online.target corosync.service
-[Service]
-Type=oneshot
-ExecStart=ip address replace {}/24 dev vec0
-[Install]
-WantedBy=multi-user.target
-"""
 _DISKS_UNIT = """
 [Unit]
 DefaultDependencies=no
@@ -39,13 +29,9 @@ ExecStart=modprobe loop
 [Install]
 WantedBy=sysinit.target
 """
+_ENABLE_CLUSTER = "SYSTEMCTL_SKIP_SYSV=1 systemctl enable --quiet --no-reload corosync pacemaker"
+_NODE_OF_SITE = {"berlin": "node1", "paris": "node2"}
 _OTHER_SITE = {"berlin": "paris", "paris": "berlin", "node1": "node2", "node2": "node1"}
-
-
-def run_as_typed(host: LinuxHost, text: str, *, check: bool = True) -> subprocess.CompletedProcess[str]:
-    """Run a line as in root's interactive shell: with the installed pairvol, both streams merged, and without -e."""
-    script = f"set +e; exec 2>&1\n{text}"
-    return host.run(script, env={"PATH": SYSTEM_PATH}, check=check, timeout=RECOVERY_SECONDS)
 
 
 def shut_down(node: LinuxHost) -> None:
@@ -82,7 +68,7 @@ class SiteOnNode:
         self._node.run("systemctl restart pairvol")
 
 
-class Machines:
+class Machines(GuideHosts):
     """The ``nodes`` of ``network``, before the first step of the manual. They share ``directory``.
 
     ``edit`` adapts each command and file of the manual before its use.
@@ -99,25 +85,19 @@ class Machines:
         has_witness: bool = True,
         edit: Callable[[str], str] = str,
     ) -> None:
+        super().__init__(network.add_host)
         self.directory = directory
-        self._packages = packages
         self._edit = edit
-        self.nodes = [
-            network.add_host(f"node{number}", packages=packages, memory=memory, shared=directory)
-            for number in range(1, nodes + 1)
-        ]
-        self.witness = network.add_host("witness", memory="256MiB") if has_witness else None
+        names = [f"node{number}" for number in range(1, nodes + 1)]
+        hosts = self.boot(*names, *["witness"] * has_witness, packages=packages, memory=memory, shared=directory)
+        self.nodes = hosts[:nodes]
         self.service = Service(self.nodes[:2], directory)
-        self.for_each(self._install)
 
-    def _install(self, node: LinuxHost) -> None:
-        """Do the work of a machine's installer. Debian enables the services of packages, which a host does not."""
-        node.site = SiteOnNode(node)
-        _set_address(node, f"192.0.2.{101 + self.nodes.index(node)}")
-        node.run(f"echo InitiatorName=iqn.1993-08.org.debian:{node.name} >/etc/iscsi/initiatorname.iscsi")
-        if "pacemaker" in self._packages:
-            node.run("SYSTEMCTL_SKIP_SYSV=1 systemctl enable --quiet --no-reload corosync pacemaker")
-        self.service.install(node)
+        for node in self.nodes:
+            node.site = SiteOnNode(node)
+        self.for_each(self.service.install)
+        if "pacemaker" in packages:  # Debian enables the services of packages, which a host does not
+            self.for_each(lambda node: node.run(_ENABLE_CLUSTER))
 
     def for_each[T](self, action: Callable[[LinuxHost], T], nodes: Sequence[LinuxHost] = ()) -> list[T]:
         """Call ``action`` for ``nodes`` at once, by default for all."""
@@ -132,9 +112,10 @@ class Machines:
 
     def set_up_sites(self) -> None:
         init, join = list_commands("Two machines")
-        option = "" if self.witness is None else f"--witness {_start_witness(self.witness)}"
-        output = self.run(init._replace(text=init.text.replace("--witness WITNESS_TOKEN", option)))
-        self.run(join._replace(text=join.text.replace("JOIN_TOKEN", PLACEHOLDERS["JOIN_TOKEN"].findall(output)[0])))
+        if "WITNESS_TOKEN" not in self.values:
+            init = init._replace(text=init.text.replace("--witness WITNESS_TOKEN", ""))
+        self.enter(init)
+        self.enter(join)
 
     def set_up_cluster(self) -> None:
         self.write_files("Set up the cluster")
@@ -155,36 +136,22 @@ class Machines:
             return re.sub("|".join(_OTHER_SITE), lambda name: _OTHER_SITE[name[0]], text) if is_exchanged else text
 
         for command in list_commands(heading):
-            self.run(Command(rename(command.machine), rename(command.text), tuple(map(rename, command.shown))))
+            self.enter(Command(rename(command.machine), rename(command.text), tuple(map(rename, command.shown))))
 
-    def run(self, command: Command) -> str:
-        """Run a command on the machines of its prompt, compare its output with the manual, and return that."""
-        name = {"berlin": "node1", "paris": "node2"}.get(command.machine, command.machine)
-        nodes = self.service.nodes if name == "nodes" else [next(each for each in self.nodes if each.name == name)]
+    def enter(self, command: Command, status: int = 0) -> str:
+        """Run a command on the nodes of its prompt, in which each site stands for its node."""
+        name = _NODE_OF_SITE.get(command.machine, command.machine)
         text = self._edit(command.text)
-        is_verdict = text == "pairvol health" and "HEALTHY" not in "".join(command.shown)
+        if text == "pairvol health" and "HEALTHY" not in "".join(command.shown):
+            text += " || true"
 
-        output = "".join(self.for_each(lambda node: run_as_typed(node, text, check=not is_verdict).stdout, nodes))
-        command.check(0, output)
-        return output
+        enter = super().enter
+        nodes = self.service.nodes if name == "nodes" else [self[name]]
+        return "".join(self.for_each(lambda node: enter(Command(node.name, text, command.shown), status), nodes))
 
     def power_on(self) -> None:
         for node in self.nodes:
             node.power_on()
-
-
-def _start_witness(host: LinuxHost) -> str:
-    """Return the witness's token."""
-    _set_address(host, _WITNESS_ADDRESS)
-    serve = list_commands("Start the witness and the sites")[0]
-    output = run_as_typed(host, serve.text.removeprefix("sudo ")).stdout
-    serve.check(0, output)
-    return re.findall(r"--witness (\w+)", output)[0]
-
-
-def _set_address(host: LinuxHost, address: str) -> None:
-    write_file(host, "/etc/systemd/system/address.service", _ADDRESS_UNIT.format(address))
-    host.run("systemctl enable --quiet --no-reload address; systemctl start address")
 
 
 def add_disks(node: LinuxHost, count: int, size: str) -> None:

@@ -21,6 +21,7 @@ from tests.support.clusters.records import (
     parse_starts,
     twice,
 )
+from tests.support.guide_hosts import write_file
 
 RECOVERY_SECONDS = 300.0
 LONG_FAULT_SECONDS = 40
@@ -54,10 +55,6 @@ def poll[T](condition: Callable[[], T], what: str, seconds: float = RECOVERY_SEC
             raise TimeoutError(f"waited {seconds:g} s for {what}")
         time.sleep(interval)
     return result
-
-
-def write_file(node: LinuxHost, path: str, text: str) -> None:
-    node.run(["install", "-D", "--mode=644", "/dev/stdin", path], input=text)
 
 
 def read_journal(node: LinuxHost, since: float) -> str:

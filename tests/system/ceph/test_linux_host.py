@@ -8,7 +8,8 @@ import pytest
 
 from tests.support.cli import cli
 from tests.support.clusters.records import parse_errors
-from tests.support.clusters.service import RECOVERY_SECONDS, Service, write_file
+from tests.support.clusters.service import RECOVERY_SECONDS, Service
+from tests.support.guide_hosts import write_file
 from tests.support.pages import page
 
 pytestmark = [pytest.mark.system, pytest.mark.suite("ceph", "hosts")]

@@ -6,9 +6,10 @@ from contextlib import contextmanager
 import pytest
 
 from target.testing.linux.fetch import CLUSTER_PACKAGES
-from tests.support.clusters.machines import SERVER_PACKAGES, Machines, add_disks, run_as_typed
+from tests.support.clusters.machines import SERVER_PACKAGES, Machines, add_disks
 from tests.support.clusters.records import parse_errors, silence
 from tests.support.clusters.service import wait_until_healthy
+from tests.support.guide_hosts import run_as_typed
 
 pytestmark = [pytest.mark.system, pytest.mark.suite("clusters")]
 
@@ -60,7 +61,7 @@ def set_up_machines():
 
 
 def run(node, commands):
-    return run_as_typed(node, f"set -e\n{commands}").stdout
+    return run_as_typed(node, commands).stdout
 
 
 def run_on_both(machines, commands):

@@ -6,8 +6,9 @@ import time
 import pytest
 
 from target.testing.linux.fetch import CLUSTER_PACKAGES
-from tests.support.clusters.machines import SERVER_PACKAGES, Machines, run_as_typed
-from tests.support.clusters.service import poll, read_journal, wait_until_healthy, wait_until_stopped, write_file
+from tests.support.clusters.machines import SERVER_PACKAGES, Machines
+from tests.support.clusters.service import poll, read_journal, wait_until_healthy, wait_until_stopped
+from tests.support.guide_hosts import run_as_typed, write_file
 from tests.support.page_commands import list_commands
 from tests.support.pages import find_section
 
@@ -44,7 +45,7 @@ def set_up_lvm(network, directory):
     *storage, mkfs = list_commands("Set up the storage")
     assert mkfs.text.startswith("mkfs")
     for command in storage:
-        machines.run(command)
+        machines.enter(command)
     machines.follow("Use LVM and XFS")
     machines.set_up_cluster()
     return machines
@@ -94,7 +95,7 @@ def test_lvm_reads_no_single_path_and_fails_over(machines):
 @pytest.mark.covers("The owner's machine loses its network")
 def test_machine_without_its_network_gives_up_its_address_and_its_file_system(machines):
     with machines.service.surviving(restarts=1) as (owner, standby):
-        owner.cut(standby, machines.witness)
+        owner.cut(standby, machines["witness"])
         machines.service.keep_writing(standby)
         owner.wait_until("! ip address | grep 192.0.2.110")
         wait_until_stopped(owner)

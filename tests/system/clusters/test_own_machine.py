@@ -11,10 +11,9 @@ from tests.support.clusters.machines import (
     Machines,
     add_disks,
     assert_clean_shutdowns,
-    run_as_typed,
     shut_down,
 )
-from tests.support.clusters.service import write_file
+from tests.support.guide_hosts import run_as_typed, write_file
 from tests.support.page_commands import PLACEHOLDERS
 
 pytestmark = [pytest.mark.system, pytest.mark.suite("clusters")]

@@ -6,13 +6,14 @@ import time
 import pytest
 
 from initiator_shim.resource_agent.ownership import RENEWAL_TIMEOUT_SECONDS
-from tests.support.clusters.machines import Machines, run_as_typed
+from tests.support.clusters.machines import Machines
 from tests.support.clusters.service import (
     CLOSED_PATH_SECONDS,
     MAX_PAUSE_SECONDS,
     assert_fenced,
     read_journal,
 )
+from tests.support.guide_hosts import run_as_typed
 from tests.support.pages import page
 
 pytestmark = [pytest.mark.system, pytest.mark.suite("clusters")]

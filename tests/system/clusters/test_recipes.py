@@ -7,7 +7,8 @@ import pytest
 
 from tests.support.clusters.faults import SERVER, site_without_power
 from tests.support.clusters.records import active
-from tests.support.clusters.service import DATA, RECOVERY_SECONDS, Service, poll, write_file
+from tests.support.clusters.service import DATA, RECOVERY_SECONDS, Service, poll
+from tests.support.guide_hosts import write_file
 from tests.support.pages import page
 
 pytestmark = [pytest.mark.system, pytest.mark.suite("clusters")]

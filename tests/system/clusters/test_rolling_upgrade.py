@@ -35,10 +35,10 @@ def install(node, source, release):
 
 
 class UpgradedMachines(Machines):
-    def run(self, command: Command) -> str:
+    def enter(self, command: Command, status: int = 0) -> str:
         if command.text == "pairvol config check":  # the first command after the step "Install the new version"
             install(self.nodes[command.machine == "paris"], ROOT, RELEASE)
-        return super().run(command)
+        return super().enter(command, status)
 
 
 @pytest.mark.covers("Upgrade each site")

@@ -2,9 +2,10 @@
 
 import pytest
 
-from tests.support.clusters.machines import Machines, run_as_typed
-from tests.support.clusters.service import RECOVERY_SECONDS, assert_fenced, write_file
-from tests.support.page_commands import list_commands, parse_setup_line
+from tests.support.clusters.machines import Machines
+from tests.support.clusters.service import RECOVERY_SECONDS, assert_fenced
+from tests.support.guide_hosts import write_file
+from tests.support.page_commands import list_commands
 
 pytestmark = [pytest.mark.system, pytest.mark.suite("clusters")]
 
@@ -20,9 +21,7 @@ def test_third_node_joins_and_the_last_node_continues_without_a_majority(linux_n
 
     with service.surviving(restarts=0):
         (line,) = list_commands("Arrays on their own machines")
-        host_add, _ = parse_setup_line(line.text.replace("node1", "node3"))
-        write_file(node3, "/root/setup", node1.run(f"/usr/local/bin/{host_add}").stdout)
-        run_as_typed(node3, "cat /root/setup | sh")
+        machines.enter(line._replace(text=line.text.replace("node1", "node3"), shown=()))
 
         conf = node1.run("grep -v consensus /etc/corosync/corosync.conf").stdout.replace("nodelist {", NODE3)
         for node in machines.nodes:

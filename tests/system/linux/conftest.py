@@ -9,7 +9,7 @@ import pytest_asyncio
 
 from target.testing.linux.host import LinuxHost
 from target.testing.linux.network import LinuxNetwork
-from tests.system.linux.guide_hosts import GuideHosts
+from tests.support.guide_hosts import GuideHosts
 from tests.system.linux.linux_array import TARGET, LinuxArray
 from tests.system.linux.linux_pair import LinuxPair
 from tests.system.linux.shell import PACKAGES, Shell

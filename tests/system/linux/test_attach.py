@@ -9,9 +9,9 @@ import pytest
 from target.testing.linux.commands import CommandFailed
 from target.testing.linux.fetch import CLUSTER_PACKAGES
 from target.testing.linux.host import SYSTEM_PATH, LinuxHost
+from tests.support.guide_hosts import ADDRESSES, IQN_PREFIX, WAIT_SECONDS, GuideHosts, write_file
 from tests.support.page_commands import list_commands
 from tests.support.pages import page
-from tests.system.linux.guide_hosts import ADDRESSES, IQN_PREFIX, WAIT_SECONDS, GuideHosts
 from tests.system.linux.shell import PACKAGES
 
 pytestmark = [pytest.mark.slow, pytest.mark.suite("linux")]
@@ -57,10 +57,6 @@ def reboot(node: LinuxHost) -> None:
     node.run("sync")
     node.power_off()
     node.power_on()
-
-
-def write_file(node: LinuxHost, path: str, text: str) -> None:
-    node.run(["install", "-D", "--mode=644", "/dev/stdin", path], input=text)
 
 
 def until_two_paths(node: LinuxHost, wwid: str) -> None:

@@ -7,8 +7,8 @@ import re
 
 import pytest
 
+from tests.support.guide_hosts import ADDRESSES, IQN_PREFIX, GuideHosts
 from tests.support.page_commands import Command, list_commands
-from tests.system.linux.guide_hosts import ADDRESSES, IQN_PREFIX, GuideHosts
 from tests.system.linux.shell import PACKAGES
 
 pytestmark = [pytest.mark.slow, pytest.mark.suite("linux")]

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from target.testing.linux.host import LinuxHost
+from tests.support.guide_hosts import IQN_PREFIX, GuideHosts
 from tests.support.pages import find_section
-from tests.system.linux.guide_hosts import IQN_PREFIX, GuideHosts
 from tests.system.linux.shell import PACKAGES
 
 pytestmark = [pytest.mark.slow, pytest.mark.suite("linux")]

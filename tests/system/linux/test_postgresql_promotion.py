@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from target.testing.linux.host import LinuxHost
-from tests.system.linux.guide_hosts import ADDRESSES, IQN_PREFIX, WAIT_SECONDS, GuideHosts
+from tests.support.guide_hosts import ADDRESSES, IQN_PREFIX, WAIT_SECONDS, GuideHosts
 
 pytestmark = [pytest.mark.slow, pytest.mark.suite("linux")]
 

@@ -4,9 +4,9 @@ import re
 
 import pytest
 
+from tests.support.guide_hosts import GuideHosts
 from tests.support.page_commands import list_commands
 from tests.support.pages import is_printed, page
-from tests.system.linux.guide_hosts import GuideHosts
 
 pytestmark = [pytest.mark.slow, pytest.mark.suite("linux")]
 

@@ -9,9 +9,9 @@ import re
 import pytest
 
 from target.testing.linux.host import LinuxHost
+from tests.support.guide_hosts import GuideHosts
 from tests.support.page_commands import Command, list_commands
 from tests.support.pages import find_section
-from tests.system.linux.guide_hosts import GuideHosts
 from tests.system.linux.writers import Writer
 
 pytestmark = [pytest.mark.slow, pytest.mark.suite("linux")]

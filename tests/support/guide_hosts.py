@@ -2,6 +2,7 @@
 
 import json
 import re
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -23,19 +24,31 @@ _HOST_REJECTED = 3
 _INSTALL = """
 cat >/etc/systemd/system/address.service <<END
 [Unit]
-Before=network-online.target
+Before=network-online.target corosync.service
 [Service]
 Type=oneshot
 ExecStart=ip address replace $ADDRESS/24 dev vec0
 [Install]
 WantedBy=multi-user.target
 END
-systemctl enable --now --quiet address
+systemctl enable --quiet --no-reload address
+systemctl start address
 echo InitiatorName=$INITIATOR >/etc/iscsi/initiatorname.iscsi
 rm /etc/multipath.conf
 systemctl restart multipathd
 """
 """The fixture's multipath.conf goes, because a new installation of Debian has none."""
+
+
+def run_as_typed(
+    host: LinuxHost, text: str, *, input: str = "", check: bool = True
+) -> subprocess.CompletedProcess[str]:
+    """Run commands as in root's shell, with both streams merged. pairvol is the installation that a service can run."""
+    return host.run(f"exec 2>&1\n{text}", input=input, env={"PATH": SYSTEM_PATH}, check=check, timeout=WAIT_SECONDS)
+
+
+def write_file(host: LinuxHost, path: str, text: str) -> None:
+    host.run(["install", "-D", "--mode=644", "/dev/stdin", path], input=text)
 
 
 class GuideHosts:
@@ -51,7 +64,8 @@ class GuideHosts:
 
     def boot(self, *names: str, **options: Any) -> list[LinuxHost]:
         """Boot newly installed machines, with the options of ``linux_host``. Start the witness on ``witness``."""
-        self._hosts |= {name: self._linux_host(name, **options) for name in names}
+        for name in names:
+            self._hosts[name] = self._linux_host(name, **({"memory": "256MiB"} if name == "witness" else options))
         with ThreadPoolExecutor() as threads:
             return list(threads.map(self._install, names))
 
@@ -64,7 +78,8 @@ class GuideHosts:
         return host
 
     def start_witness(self, address: str) -> None:
-        printed = self.run("witness", f"pairvol witness serve --systemd --address {address}")
+        serve = list_commands("Start the witness and the sites")[0]
+        printed = self.enter(serve._replace(text=serve.text.replace(ADDRESSES["witness"], address), shown=()))
         self.values["WITNESS_TOKEN"] = max(printed.split(), key=len)
 
     def run(self, machine: str, command: str) -> str:
@@ -78,16 +93,15 @@ class GuideHosts:
     def enter(self, command: Command, status: int = 0) -> str:
         """Run a command of a page, check its exit status and the lines shown, and return its output."""
         text = re.sub(r"(?<![A-Z_])[A-Z_]+\b", lambda word: self.values.get(word[0], word[0]), command.text)
-        machine, script = command.machine, ""
+        machine, script, text = command.machine, "", text.removeprefix("sudo ")
         if setup := parse_setup_line(text):
-            machine, text, script = setup[1], "sh", self[machine].run(setup[0]).stdout
+            script = self[machine].run(setup[0], env={"PATH": SYSTEM_PATH}).stdout
+            machine, text = setup[1], "sh"
             status = _HOST_REJECTED if "host reattach" in "".join(command.shown) else status
 
-        # With this PATH, pairvol is the installation in /usr/local, which a service can run.
-        text = f"PATH={SYSTEM_PATH}; exec 2>&1; {text}"
-        result = self[machine].run(text, input=script, check=False, timeout=WAIT_SECONDS)
+        result = run_as_typed(self[machine], text, input=script, check=False)
         command.check(result.returncode - status, result.stdout)
-        if machine in ADDRESSES:
+        if text.startswith("pairvol "):
             self.values |= {
                 name: found[0] for name, each in PLACEHOLDERS.items() if (found := each.search(result.stdout))
             }
