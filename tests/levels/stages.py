@@ -12,19 +12,6 @@ _SYSTEM_TESTS = "scripts/test --system -q --durations 20"
 _GUEST_TESTS = "scripts/test --system -v --no-header -o console_output_style=times -o faulthandler_timeout=1800"
 _BIN = '"${PAIRVOL_VENV:-.venv}/bin"'
 _FETCH_GUEST = f"{_BIN}/pairvol guest fetch"
-_PACEMAKER = "pacemaker pacemaker-cli-utils resource-agents psmisc crmsh"
-_CLUSTER_LAYERS = (
-    "libxml2-utils",
-    "pcs",
-    "lvm2 mdadm fdisk xfsprogs",
-    "lvm2 mdadm fdisk xfsprogs postgresql",
-    "sbd fence-agents-sbd dlm-controld gfs2-utils sanlock lvm2-lockd",
-)
-_FETCH_LAYERS = (
-    *(f"{_FETCH_GUEST} --cluster --package {packages}" for packages in _CLUSTER_LAYERS),
-    f"{_FETCH_GUEST} --kernel debian",
-    f"PAIRVOL_DEBIAN_SUITE=bookworm {_FETCH_GUEST} --package {_PACEMAKER}",
-)
 _ON_NEWEST = 'export PYTHON=3.15 PAIRVOL_VENV="${PAIRVOL_VENV:-$PWD/.venv}-3.15";'
 _LAZY_COMMANDS = "tests/documentation/test_documented_commands.py -k tutorial.md"  # so no fork server
 _SIMULATE = "scripts/verify simulate --seed 0"  # fixed seeds, so that the result is repeatable
@@ -60,9 +47,8 @@ RELEASE = (
     replace(
         _CLUSTER,
         command=f"{_GUEST_TESTS} --suite failover --suite clusters --numprocesses 2 --dist loadfile",
-        after=("layers", "readme", "newest", "hosts", "upgrade"),
+        after=("guest", "readme", "newest", "hosts", "upgrade"),
     ),
-    Stage("layers", " && ".join(_FETCH_LAYERS), after=("guest",)),
     Stage("hosts", f"{_BIN}/python scripts/bindings ceph && {_GUEST_TESTS} --suite hosts", after=("pages", "guest")),
     Stage("upgrade", f"{_SYSTEM_TESTS} --suite upgrade --fork-server", after=("readme",)),
     # The stage "system" needs both cores, so the others run before or after it.
