@@ -27,6 +27,7 @@ from target.testing.linux.journal import Recorder
 from target.testing.linux.kernel import Hardware, Kernel, UserModeKernel
 from target.testing.linux.limits import check_free_space, check_mappings
 from target.testing.linux.machine import Machine
+from target.testing.linux.placement import Placement
 
 type Spawn = Callable[..., subprocess.Popen[bytes]]
 """Has the arguments of ``subprocess.Popen``."""
@@ -55,6 +56,7 @@ class Launcher:
     memory_bytes: int
     memory_directory: Path
     shared: Sequence[Path]
+    placement: Placement
     working_directory: str
     is_confined: bool
     recorder: Recorder
@@ -78,7 +80,7 @@ class Launcher:
             writable = [self.directory, self.memory_directory, *map(Path, self.kernel.devices)]
             start = partial(self._start, self.kernel.build_command(hardware), writable, pass_fds=[card.fileno()])
             clean_up = stack.pop_all().close
-            return Machine(start, self.directory, self.recorder, self.kernel.boot_seconds, self._check_limits, clean_up)
+            return Machine(start, self.directory, self.recorder, self.kernel.boot_seconds, self._supervise, clean_up)
 
     def take_deleted_paths(self) -> list[str]:
         """Return the paths of the live files that the host knows, and that were deleted since the last call.
@@ -144,17 +146,13 @@ class Launcher:
                 server.kill()
 
     def _start(self, command: list[str], writable: Sequence[Path], **options: Any) -> subprocess.Popen[bytes]:
-        processor = None
-        if isinstance(self.kernel, UserModeKernel):  # it hands over to its processes much faster on one processor
-            processors = sorted(os.sched_getaffinity(0))
-            processor = processors[(os.getpid() + self.number) % len(processors)]
-
+        processor = self.placement.processor if isinstance(self.kernel, UserModeKernel) else None
         command = contain.build_command(command, processor, list(map(str, writable)) if self.is_confined else [])
         variables = {"TMPDIR": str(self.memory_directory), "HOME": str(self.directory)}
         return self.spawn(command, cwd=self.directory, env=variables, **options)
 
-    def _check_limits(self, pid: int | None) -> None:
-        """Raise UserError if the host cannot continue. Only with a ``pid`` are the slower checks made."""
+    def _supervise(self, pid: int | None) -> None:
+        """Raise UserError if the host cannot continue. With a ``pid``, also make the slower checks, and rebalance."""
         try:
             check_free_space(self._temporary_directory)
         except UserError as error:
@@ -167,6 +165,7 @@ class Launcher:
             check_free_space(self.memory_directory.parent)
             if pid is not None:
                 check_mappings(pid)
+                self.placement.rebalance(pid, self._servers.values())
 
     @property
     def _temporary_directory(self) -> Path:

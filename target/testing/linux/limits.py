@@ -9,6 +9,7 @@ from pathlib import Path
 from storage_model.errors import UserError
 from target.testing.linux import contain
 from target.testing.linux.cache import cache_directory
+from target.testing.linux.placement import list_programs
 
 UNCONFINED_VARIABLE = "PAIRVOL_LINUX_WITHOUT_LANDLOCK"
 _SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - a private directory is made in it
@@ -54,7 +55,7 @@ def check_mappings(pid: int) -> None:
     """
     with suppress(OSError):  # the kernel may have ended
         limit = int(_MAX_MAP_COUNT.read_text())
-        for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
+        for child in list_programs(pid):
             with suppress(OSError):
                 pages = int(Path(f"/proc/{child}/statm").read_text().split()[0])
                 if pages >= limit and Path(f"/proc/{child}/maps").read_bytes().count(b"\n") >= limit:

@@ -29,6 +29,7 @@ from target.testing.linux.journal import Recorder
 from target.testing.linux.kernel import BOOT_SECONDS
 from target.testing.linux.launcher import Launcher
 from target.testing.linux.limits import check_landlock, choose_memory_directory
+from target.testing.linux.placement import Placement
 from target.testing.linux.routes import Routes
 from target.testing.linux.switch import MTU, Switch
 
@@ -141,6 +142,7 @@ class LinuxNetwork:
             memory_bytes=memory_bytes,
             memory_directory=memory_directory,
             shared=shared_directories,
+            placement=Placement(number),
             working_directory=os.getcwd(),
             is_confined=is_confined,
             recorder=Recorder(name, guest.summarize(chosen_kernel.version)),
