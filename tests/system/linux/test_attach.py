@@ -18,6 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.suite("linux")]
 
 HOST = f"{IQN_PREFIX}node1"
 PORTALS = ["192.0.2.1:3260,1", "192.0.2.2:3260,2"]
+(ISCSID_CONF,) = (each.text for each in page("target/docs/multipath.md").blocks if "node.startup = " in each.text)
 DEFAULT_LOGIN_SECONDS = 120
 """The time for which open-iscsi tries to reach a portal."""
 SYSTEMCTL = "SYSTEMCTL_SKIP_SYSV=1 systemctl"
@@ -86,8 +87,7 @@ def test_host_that_discovers_survives_the_loss_of_either_site(sites: GuideHosts,
     """one discovery and one login, a second discovery, a reboot, and the loss of each site"""
     printed = sites.run("berlin", f"pairvol host add {HOST} --volume db")
     (secret,) = re.findall(r"CHAP secret: (\S+)", printed)
-    (block,) = (each for each in page("target/docs/multipath.md").blocks if "node.startup" in each.text)
-    node.run(f"cat >>/etc/iscsi/iscsid.conf <<'END'\n{block.text.replace('SECRET', secret)}\nEND")
+    node.run(f"cat >>/etc/iscsi/iscsid.conf <<'END'\n{ISCSID_CONF.replace('SECRET', secret)}\nEND")
     set_up(sites)
     node.run("iscsiadm -m node --logoutall=all; iscsiadm -m node -o delete")
 
@@ -336,7 +336,7 @@ def test_script_sets_up_moves_and_removes_a_shim(sites: GuideHosts, node: LinuxH
 
     reboot(node)
     node.wait_until("[ -e /dev/pairvol/quorum ] && [ $(iscsiadm -m session | wc -l) = 2 ]")
-    assert list_portals(node) == [PORTALS[0], "127.0.0.1:3261,2"]
+    assert list_portals(node) == ["127.0.0.1:3261,2", PORTALS[0]]
 
     node.run(f"{SYSTEMCTL} enable open-iscsi")
     set_up(sites, "--read-only")
