@@ -13,6 +13,7 @@ from tests.support.clusters.machines import (
     assert_clean_shutdowns,
     shut_down,
 )
+from tests.support.clusters.service import RECOVERY_SECONDS
 from tests.support.guide_hosts import run_as_typed, write_file
 from tests.support.page_commands import PLACEHOLDERS
 
@@ -44,6 +45,11 @@ udevadm settle
 vgchange -an host-whole host-part
 mdadm --stop /dev/md0
 """
+HAS_ACTIVATED_ALL = """
+udevadm settle
+[ -e /dev/own/data ]
+[ -z "$(systemctl list-units --no-legend --state=active,activating 'lvm-activate-*')" ]
+"""
 
 
 @pytest.fixture
@@ -60,20 +66,26 @@ def machine(linux_network, tmp_path):
 
 
 def reboot(node):
-    """Reboot, and return the report of health once the machine has activated what it finds."""
     began = time.time()
     shut_down(node)
     node.power_on()
-    node.wait_until("[ -e /dev/own/data ] && systemctl is-active pairvol")
     assert_clean_shutdowns(node, began)
-    return run_as_typed(node, "udevadm settle; pairvol health", check=False).stdout
+
+
+def reboot_with_a_late_array(node):
+    """Return the report of health. An array that opened its stores first would itself keep LVM and md out."""
+    node.run("SYSTEMCTL_SKIP_SYSV=1 systemctl disable --quiet --no-reload pairvol")
+    reboot(node)
+    node.wait_until(HAS_ACTIVATED_ALL, RECOVERY_SECONDS)
+    node.site.restart()
+    return node.site.pairvol("health", check=False).stdout
 
 
 def test_rules_hide_the_stores_and_without_them_health_names_each_holder(machine):
-    assert reboot(machine).startswith("HEALTHY")
+    assert reboot_with_a_late_array(machine).startswith("HEALTHY")
 
     machine.run(f"rm {HIDING_RULES}")
-    report = " ".join(reboot(machine).split())
+    report = " ".join(reboot_with_a_late_array(machine).split())
     assert all(each in report for each in ("volume group host-whole", "volume group host-part", "md RAID")), report
 
     machine.run("\n".join(set(re.findall(r"run ((?:dmsetup|mdadm) .*?);", report))))
@@ -95,11 +107,12 @@ def test_printed_settings_replace_the_rules(machine):
     write_file(machine, "/etc/lvm/lvm.conf", f"devices {{ global_filter = [ {filters} ] }}\nactivation {{ {groups} }}")
     write_file(machine, "/etc/mdadm/mdadm.conf", "".join(re.findall(r"  ((?:AUTO|ARRAY) .*\n)", printed)[:2]))
     machine.run(f"rm {HIDING_RULES}")
-    assert reboot(machine).startswith("HEALTHY")
+    assert reboot_with_a_late_array(machine).startswith("HEALTHY")
     assert machine.run("vgs --noheadings -o name").stdout.split() == ["own"]
 
 
 def test_host_on_the_arrays_machine_writes_until_its_shutdown(machine):
+    """The service keeps its directory open, or LVM's blk-availability.service would unmount that at once."""
     wwid = PLACEHOLDERS["WWID"].findall(machine.site.pairvol("volume", "add", "shop", "64M").stdout)[0]
     run_as_typed(machine, "pairvol host add $(grep ^Init /etc/iscsi/initiatorname.iscsi) --volume shop --script | sh")
     machine.run(f"""
@@ -108,9 +121,9 @@ def test_host_on_the_arrays_machine_writes_until_its_shutdown(machine):
         echo '/dev/mapper/{wwid} /srv/shop ext4 _netdev 0 0' >>/etc/fstab
         systemctl daemon-reload
         systemctl start srv-shop.mount
-        systemd-run --remain-after-exit -p RequiresMountsFor=/srv/shop \\
-            -p 'ExecStop=sh -c "sleep 10; echo last >/srv/shop/file; sync /srv/shop/file"' true
+        systemd-run -p WorkingDirectory=/srv/shop \\
+            -p 'ExecStop=sh -c "sleep 10; echo last >/srv/shop/file; sync /srv/shop/file"' sleep infinity
     """)
     reboot(machine)
-    machine.wait_until("mountpoint /srv/shop")
+    machine.wait_until("mountpoint /srv/shop", RECOVERY_SECONDS)
     assert machine.run("cat /srv/shop/file").stdout == "last\n"
