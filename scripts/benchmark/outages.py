@@ -6,6 +6,7 @@ A result is the sum of the pauses between two commits, from a fault until the cl
 """
 
 import argparse
+import logging
 import random
 import re
 import sys
@@ -185,6 +186,7 @@ def main() -> None:
     options = parser.parse_args()
     faults = [fault for fault in _FAULTS if fault.name in (options.faults or names)]
 
+    logging.disable(logging.WARNING)  # the arrays and the shims run in this process, and warn of each fault
     results: _Results = {}
     try:
         _measure_all(faults, options.runs, results)
