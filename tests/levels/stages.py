@@ -49,6 +49,8 @@ RELEASE = (
         command=f"{_GUEST_TESTS} --suite failover --suite clusters --numprocesses 2 --dist loadfile",
         after=("guest", "readme", "newest", "hosts", "upgrade"),
     ),
+    # Without KVM, each of these tests needs both cores to emulate its hosts.
+    Stage("alua", f"{_GUEST_TESTS} --suite alua", after=("package", "campaigns", "seeds")),
     Stage("hosts", f"{_BIN}/python scripts/bindings ceph && {_GUEST_TESTS} --suite hosts", after=("pages", "guest")),
     Stage("upgrade", f"{_SYSTEM_TESTS} --suite upgrade --fork-server", after=("readme",)),
     # The stage "system" needs both cores, so the others run before or after it.
@@ -66,5 +68,5 @@ RELEASE = (
         is_low_priority=True,
     ),
     # Last, because it needs an idle machine.
-    Stage("benchmark", "scripts/bench --check", after=("hosts", "upgrade", "package", "campaigns", "seeds")),
+    Stage("benchmark", "scripts/bench --check", after=("alua",)),
 )

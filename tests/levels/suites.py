@@ -22,6 +22,7 @@ class Suite(StrEnum):
 
     # scripts/check-release
     CLUSTERS = auto()
+    ALUA = auto()
     HOSTS = auto()
     CAMPAIGNS = auto()
     UPGRADE = auto()

@@ -10,7 +10,7 @@ from tests.support.clusters.faults import start_service
 from tests.support.clusters.records import parse_errors
 from tests.support.clusters.service import LONG_FAULT_SECONDS, MAX_FREEZE_PAUSE_SECONDS, RECOVERY_SECONDS, Service
 
-pytestmark = [pytest.mark.system, pytest.mark.suite("clusters")]
+pytestmark = [pytest.mark.system]
 
 FAULT_SECONDS = 20
 WRITE_UNTIL_DONE = "until [ -e /run/done ]; do sleep 1; dd if=/dev/zero of=/dev/pairvol/log count=1 oflag=direct; done"
@@ -49,7 +49,13 @@ def path_to_the_primary_cut(pair, host):
     host.restore()
 
 
-@pytest.mark.parametrize("kernel", ["user-mode", "debian"])
+@pytest.mark.parametrize(
+    "kernel",
+    [
+        pytest.param("user-mode", marks=pytest.mark.suite("clusters")),
+        pytest.param("debian", marks=pytest.mark.suite("alua")),
+    ],
+)
 def test_host_keeps_writing_and_finds_the_best_path_after_each_fault(
     kernel, active_active_pair_factory, linux_host, tmp_path, record_property
 ):
@@ -86,6 +92,7 @@ def test_host_keeps_writing_and_finds_the_best_path_after_each_fault(
         assert max(disruption.outage_seconds, default=0) <= MAX_FREEZE_PAUSE_SECONDS
 
 
+@pytest.mark.suite("alua")
 def test_owner_with_two_volumes_keeps_writing_while_its_array_restarts(linux_cluster, tmp_path):
     """With the ALUA handler, which sends its own commands to each path."""
     cluster = linux_cluster(files="/srv/shop", volumes={"log": "64M"}, kernel="debian", shared=tmp_path)

@@ -13,7 +13,7 @@ import pytest
 from tests.support.clusters.records import parse_errors
 from tests.support.clusters.service import CLOSED_PATH_SECONDS, PROGRAMS, RECOVERY_SECONDS, Service, poll
 
-pytestmark = [pytest.mark.system, pytest.mark.suite("clusters")]
+pytestmark = [pytest.mark.system, pytest.mark.suite("alua")]
 
 STOPS = 4
 VOLUMES = [f"volume{number}" for number in range(20)]
