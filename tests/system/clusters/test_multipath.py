@@ -101,7 +101,7 @@ def test_owner_with_two_volumes_keeps_writing_while_its_array_restarts(linux_clu
     service = start_service(cluster, tmp_path)
 
     with service.surviving(restarts=0) as (owner, standby):
-        assert set(owner.run("cat /sys/block/sd?/device/dh_state").stdout.split()) == {"alua"}
+        assert owner.run("cat /sys/block/dm-*/slaves/*/device/dh_state").stdout == "alua\n" * 4
         writer = owner.submit(WRITE_UNTIL_DONE)
         owner.site.stop()
         service.keep_writing(owner, LONG_FAULT_SECONDS)
