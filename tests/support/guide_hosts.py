@@ -79,7 +79,8 @@ class GuideHosts:
 
     def start_witness(self, address: str) -> None:
         serve = list_commands("Start the witness and the sites")[0]
-        printed = self.enter(serve._replace(text=serve.text.replace(ADDRESSES["witness"], address), shown=()))
+        text, *shown = (line.replace(ADDRESSES["witness"], address) for line in (serve.text, *serve.shown))
+        printed = self.enter(Command(serve.machine, text, tuple(shown)))
         self.values["WITNESS_TOKEN"] = max(printed.split(), key=len)
 
     def run(self, machine: str, command: str) -> str:

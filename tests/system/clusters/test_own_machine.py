@@ -127,3 +127,5 @@ def test_host_on_the_arrays_machine_writes_until_its_shutdown(machine):
     reboot(machine)
     machine.wait_until("mountpoint /srv/shop", RECOVERY_SECONDS)
     assert machine.run("cat /srv/shop/file").stdout == "last\n"
+    assert machine.site.pairvol("health").stdout.startswith("HEALTHY")
+    assert "Failed with result" not in machine.run("journalctl --unit pairvol-paths").stdout
