@@ -108,8 +108,9 @@ class Command:
 class Machine:
     """A kernel that runs from construction until :meth:`kill`, or until it halts.
 
-    ``spawn`` gets the streams for ``subprocess.Popen``. The host has mounted ``directory``. ``check_limits`` gets the
-    kernel's process ID for a thorough check, and stops the host by raising UserError. ``clean_up`` runs at the end.
+    ``spawn`` gets the streams for ``subprocess.Popen``. The host has mounted ``directory``. ``supervise`` gets the
+    kernel's process ID once a second, and otherwise None. It stops the host by raising UserError. ``clean_up`` runs at
+    the end.
     """
 
     def __init__(
@@ -118,11 +119,11 @@ class Machine:
         directory: Path,
         recorder: Recorder,
         boot_seconds: float,
-        check_limits: Callable[[int | None], None],
+        supervise: Callable[[int | None], None],
         clean_up: Callable[[], None],
     ) -> None:
         self._boot_seconds = boot_seconds
-        self._check_limits = check_limits
+        self._supervise = supervise
         self._clean_up = clean_up
         self._exceeded_limit: UserError | None = None
         self.is_running = True
@@ -223,7 +224,7 @@ class Machine:
     def _enforce_limits(self, pid: int | None) -> bool:
         """Return True if the host can continue, and otherwise stop it."""
         try:
-            self._check_limits(pid)
+            self._supervise(pid)
         except UserError as error:
             self._stop_for(error)
         return self._exceeded_limit is None
