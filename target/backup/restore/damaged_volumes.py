@@ -145,7 +145,7 @@ async def _find_store_problem(array: Array, volume: VolumeConfig, request: Backu
     if (cause := _find_cause(array, volume.name)) is not None:
         return "" if cause.kind in (CauseKind.GROUP, CauseKind.SIDE_FILES) else cause.error.problem
     served = array.volumes.require(volume.name)
-    if not await is_store_intact(served.store):
+    if not await is_store_intact(served):
         return "it does not respond, or is no longer at its path"
     if volume.is_managed and not await _is_readable(served):
         return "it cannot be read"
@@ -177,7 +177,7 @@ async def _plan_new_store(
 
     # A store that is being served cannot replace itself. If it is intact, the restore simply overwrites it.
     if store == old and name in array.volumes:
-        if await is_store_intact(array.volumes[name].store):
+        if await is_store_intact(array.volumes[name]):
             return
         raise UserError(f"volume {name} still has {store.location} open", fix="give another --file")
     if (owner := site_volume.list_locations().get(store.location, name)) != name:
@@ -363,7 +363,7 @@ async def _has_failed_disk(context: Context, request: _PairsRequest) -> bool:
     for volume in [each for each in context.array.volumes.values() if each.shared_name in request.pairs]:
         if _has_lost_writes(context.array, volume.name):
             return True
-        if not (await is_store_intact(volume.store) and await _is_readable(volume)):
+        if not (await is_store_intact(volume) and await _is_readable(volume)):
             return True
     return False
 

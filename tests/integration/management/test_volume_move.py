@@ -13,6 +13,7 @@ import pytest
 from storage_model.errors import PairvolError, UserError
 from storage_model.pair.states import Arbiter, PairState
 from target.api.protocol import JsonObject
+from target.array.serving.stall_check import SLOW_WRITE_SECONDS
 from target.management.execution.context import QUERY_TIMEOUT_SECONDS
 from target.testing.harness.waiting import wait_until
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
@@ -224,6 +225,22 @@ async def on_disk(disk: Path, sites: ManagedSites) -> ManagedSites:
     """Like ``paired``, with the replica of paris on ``disk``."""
     await add_pair_on_disk(sites, "paris", disk)
     return sites
+
+
+@pytest.mark.slow
+async def test_move_from_a_disk_that_only_pauses_needs_a_confirmation(
+    on_disk: ManagedSites, disk: Path, require_tool: Callable[[str], str]
+) -> None:
+    with frozen(require_tool("fsfreeze"), disk):
+        writing = asyncio.create_task(on_disk.berlin.write_with_retries(0, 64, PAGE))
+        await wait_for_blocked_thread(on_disk.paris)
+        await asyncio.wait([writing], timeout=SLOW_WRITE_SECONDS / 2)
+        moving = asyncio.create_task(replace(on_disk.paris, on_disk.paris))
+        await asyncio.wait([moving], timeout=SLOW_WRITE_SECONDS / 4)
+
+    await writing
+    with pytest.raises(UserError, match="only one replica"):
+        await moving
 
 
 async def snapshot_at_paris(at: ManagedSite, verb: str, snapshot: str) -> JsonObject:

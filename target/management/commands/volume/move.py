@@ -262,7 +262,7 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
     old = find_store(volume, site_volume.base)
     store = order.store
     size_bytes = array.volumes[volume.name].size_bytes if control else max(status.size_bytes, volume.size_bytes or 0)
-    is_intact = control is not None and await is_store_intact(array.volumes[volume.name].store)
+    is_intact = control is not None and await is_store_intact(array.volumes[volume.name])
     # A volume from a hand-written configuration file keeps its path, because commands do not edit that file. Each
     # check_is_managed below raises for such a volume, with the edit that the operator must make.
     if not volume.is_managed:

@@ -12,7 +12,7 @@ from storage_model.errors import UserError
 from storage_model.process.atomic_files import sync_parent_directory
 from storage_model.volume import VolumeError
 from target.array.array import Array
-from target.array.stores.backends import BackingStore
+from target.array.serving.served_volume import ServedVolume
 from target.configuration.config import ArrayConfig
 from target.configuration.site_record import DefaultStore, Store
 from target.configuration.volume_files import check_not_reserved
@@ -46,10 +46,17 @@ type StoreGuard = Callable[[PairControl], AbstractAsyncContextManager[None]]
 """A function that marks a replica as quarantined, and keeps its pair from changing during the block."""
 
 
-async def is_store_intact(store: BackingStore) -> bool:
-    """Return True if ``store`` responds, and is still the one at its path."""
-    if store.is_stalled or not isinstance(store, FileVolume):
-        return not store.is_stalled
+async def is_store_intact(volume: ServedVolume) -> bool:
+    """Return True if the store of ``volume`` responds, if only slowly, and is still the one at its path."""
+    store = volume.store
+    if store.is_stalled:
+        try:
+            await volume.stalls.check_responds()
+        except StoreUnresponsive:
+            return False
+
+    if not isinstance(store, FileVolume):
+        return True
     if store.handle.death:
         return False
 
