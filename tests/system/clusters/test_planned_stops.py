@@ -22,6 +22,12 @@ REDUCE_UDEV_RULES = """
     udevadm control --reload
 """
 """With all rules, an emulated processor would need minutes for the events of these volumes."""
+CHECK_EVERY_FIVE_SECONDS = """
+    mkdir -p /etc/multipath/conf.d
+    printf 'defaults {\\n  max_polling_interval 5\\n}\\n' >/etc/multipath/conf.d/polling.conf
+"""
+"""multipath-tools 0.11.1 checks a failed path only every 20 s, and would miss the return of an array before the next
+stop. Later versions check it every 5 s."""
 
 
 def start_multipath_host(host, pair, log):
@@ -30,7 +36,7 @@ def start_multipath_host(host, pair, log):
         mode = ["--active-passive", "--auto-failover"] if number % 2 else ["--active-active"]
         pair.a.pairvol("volume", "add", name, "4M", *mode)
 
-    host.run(REDUCE_UDEV_RULES)
+    host.run(REDUCE_UDEV_RULES + CHECK_EVERY_FIVE_SECONDS)
     script = pair.a.pairvol("host", "add", host.initiator_name, "--volume", *VOLUMES, "--script").stdout
     host.run("sh", input=script, timeout=2 * RECOVERY_SECONDS)
     assert host.run("cat /sys/block/sd*/device/dh_state").stdout == "alua\n" * 2 * len(VOLUMES)
