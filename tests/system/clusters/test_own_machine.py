@@ -112,7 +112,7 @@ def test_printed_settings_replace_the_rules(machine):
 
 
 def test_host_on_the_arrays_machine_writes_until_its_shutdown(machine):
-    """The service keeps its directory open, or LVM's blk-availability.service would unmount that at once."""
+    """The file system is idle when the shutdown begins, so LVM's blk-availability.service could unmount it."""
     wwid = PLACEHOLDERS["WWID"].findall(machine.site.pairvol("volume", "add", "shop", "64M").stdout)[0]
     run_as_typed(machine, "pairvol host add $(grep ^Init /etc/iscsi/initiatorname.iscsi) --volume shop --script | sh")
     machine.run(f"""
@@ -121,7 +121,7 @@ def test_host_on_the_arrays_machine_writes_until_its_shutdown(machine):
         echo '/dev/mapper/{wwid} /srv/shop ext4 _netdev 0 0' >>/etc/fstab
         systemctl daemon-reload
         systemctl start srv-shop.mount
-        systemd-run -p WorkingDirectory=/srv/shop \\
+        systemd-run -p RequiresMountsFor=/srv/shop \\
             -p 'ExecStop=sh -c "sleep 10; echo last >/srv/shop/file; sync /srv/shop/file"' sleep infinity
     """)
     reboot(machine)
