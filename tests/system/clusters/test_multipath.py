@@ -86,7 +86,7 @@ def test_host_keeps_writing_and_finds_the_best_path_after_each_fault(
         service.keep_writing(host)
 
         disruption = service.measure_since(began)
-        record_property(f"multipath, {kernel}, {fault.__name__}", disruption)
+        record_property(f"multipath, {kernel}, {fault.__name__}", str(disruption))
         assert not parse_errors(service.read_log(host))
         service.assert_no_record_is_lost(host)
         assert max(disruption.outage_seconds, default=0) <= MAX_FREEZE_PAUSE_SECONDS

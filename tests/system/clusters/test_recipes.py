@@ -54,7 +54,7 @@ def lose_primary_site(request, record_property):
         began = time.time()
         with site_without_power(node, survivor):
             service.keep_writing(survivor)
-            record_property(request.node.name, service.measure_since(began))
+            record_property(request.node.name, str(service.measure_since(began)))
             service.assert_no_record_is_lost(survivor)
 
     return lose
