@@ -85,7 +85,7 @@ class ShimPortal:
 
     ``advertise`` is the address given to hosts; if it is None, the local address of each connection is used.
     ``served_host`` is the initiator name of the shim's own host, or "" if the shim has no token. ``deadline`` is the
-    time limit of one RESERVE, in seconds. ``trace`` and ``source_address`` are those of ``ShimConfig``.
+    time limit of one RESERVE, in seconds. The last three arguments are those of ``ShimConfig``.
     """
 
     def __init__(
@@ -99,6 +99,8 @@ class ShimPortal:
         served_host: str = "",
         trace: TraceLevel = TraceLevel.OFF,
         source_address: str | None = None,
+        *,
+        is_quorum_only: bool = False,
     ) -> None:
         self._array = array
         self._deadline = deadline
@@ -109,6 +111,7 @@ class ShimPortal:
         self._served_host = served_host
         self.trace = ShimTrace(trace)
         self._source_address = source_address
+        self.is_quorum_only = is_quorum_only
 
         self.receive_buffer = memoryview(bytearray(RECEIVE_BUFFER_BYTES))  # shared by all connections
         self._splice_pipe: SplicePipe | None = None

@@ -73,6 +73,7 @@ async def serve_shim(
         served_host,
         config.trace,
         config.source_address,
+        is_quorum_only=config.is_quorum_only,
     )
 
     async with AsyncExitStack() as cleanup:

@@ -44,6 +44,7 @@ class ConnectionOwner(Protocol):
     All connections share ``receive_buffer``, so its contents are valid only until the next socket read.
     """
 
+    is_quorum_only: bool
     receive_buffer: memoryview
     reply_throttle: InputThrottle
     """The throttle for the array's replies to unauthenticated clients, which can let those accumulate."""
@@ -194,7 +195,12 @@ class RelayedConnection:
 
         declared_name = name_shim(self._served_host) if self._served_host else SHARED_SHIM
         declared_user = "" if self._served_host else _describe_user(transport)  # a token implies access rules
-        self.relay = Relay(str(address), declared_name=declared_name, declared_user=declared_user)
+        self.relay = Relay(
+            str(address),
+            declared_name=declared_name,
+            declared_user=declared_user,
+            is_quorum_only=self._owner.is_quorum_only,
+        )
         self._login_timer = self._loop.call_later(_LOGIN_TIMEOUT_SECONDS, self._on_login_timeout)
         self._owner.admit(self)
 

@@ -116,15 +116,21 @@ class _PendingReserve:
 class Relay:
     """The protocol state of one host connection and its array connection.
 
-    ``own_address`` is the shim's ``host:port`` as the host sees it. It adds ``declared_name`` and ``declared_user`` to
-    the login, if any. The ``receive`` methods raise RemoteProtocolError (reason: a RejectReason) on an unrecoverable
+    ``own_address`` is the shim's ``host:port`` as the host sees it. It declares its other arguments in the login, as
+    ``LoginTracker`` describes. The ``receive`` methods raise RemoteProtocolError (reason: a RejectReason) on a fatal
     protocol error; the caller must then close both connections.
     """
 
     def __init__(
-        self, own_address: str, target_port: int = 1, declared_name: str = "", declared_user: str = ""
+        self,
+        own_address: str,
+        target_port: int = 1,
+        declared_name: str = "",
+        declared_user: str = "",
+        *,
+        is_quorum_only: bool = False,
     ) -> None:
-        self._login = LoginTracker(own_address, declared_name, declared_user)
+        self._login = LoginTracker(own_address, declared_name, declared_user, is_quorum_only)
         self._target_port = target_port
         self._isid = bytes(6)
         self.in_login = True

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from storage_model.errors import RemoteProtocolError
-from storage_model.protocol.pair_cdb import SHIM_LOGIN_KEY, USER_LOGIN_KEY
+from storage_model.protocol.pair_cdb import QUORUM_ONLY_LOGIN_KEY, SHIM_LOGIN_KEY, USER_LOGIN_KEY
 from storage_model.standards.iscsi_codes import RejectReason
 from storage_model.standards.iscsi_text import parse_in_range
 from storage_model.volume import Buffer
@@ -103,6 +103,8 @@ class LoginTracker:
     """The shim's initiator name, if the array is to learn that this shim relays the session."""
     declared_user: str = ""
     """The value of ``USER_LOGIN_KEY``, if the login needs one."""
+    is_quorum_only: bool = False
+    """True if the login gets ``QUORUM_ONLY_LOGIN_KEY``."""
     array_address: str = ""
     initiator_name: str = ""
     target_name: str | None = None
@@ -133,6 +135,8 @@ class LoginTracker:
         forwarded = [self._track_and_clamp(pair, host=True) for pair in pairs]
         if self.declared_name and self.initiator_name and not was_named and not self.is_discovery:
             forwarded.append((SHIM_LOGIN_KEY.encode(), self.declared_name.encode()))
+            if self.is_quorum_only:
+                forwarded.append((QUORUM_ONLY_LOGIN_KEY.encode(), b"Yes"))
             if self.declared_user:
                 forwarded.append((USER_LOGIN_KEY.encode(), self.declared_user.encode()))
         return forwarded
@@ -147,6 +151,8 @@ class LoginTracker:
         for key, value in pairs:
             if key == b"TargetAddress":
                 target.append(value)
+                continue
+            if key == QUORUM_ONLY_LOGIN_KEY.encode():  # NotUnderstood, from an array that then shows all volumes
                 continue
 
             forwarded += self._rewrite_addresses(target)

@@ -44,6 +44,8 @@ SHIM_LOGIN_KEY = "X-org.pairvol.Shim"
 """The declarative login key (RFC 7143 §13.22) with which a host's shim adds its own name to each relayed login."""
 SHARED_SHIM = "shared"
 """The value of ``SHIM_LOGIN_KEY`` from a shim without a token, which belongs to no particular host."""
+QUORUM_ONLY_LOGIN_KEY = "X-org.pairvol.QuorumOnly"
+"""The declarative login key with which a shim limits a relayed session to the active/passive quorum disks."""
 USER_LOGIN_KEY = "X-org.pairvol.User"
 """The declarative login key of a shim without a token for a client other than root and the shim's own user.
 
@@ -58,7 +60,7 @@ class PairIn(IntEnum):
     REPORT_ARRAY = 0x01
     """Report the array, its volumes and its sessions (``array_report``). May be sent to any logical unit."""
     REPORT_PAIR_NAMES = 0x02
-    """Report the LUN, name and group of each visible pair (:func:`encode_pair_names`). May be sent to any unit."""
+    """Report the LUN, name and group of each pair of the host (:func:`encode_pair_names`). May be sent to any unit."""
 
 
 class PairOut(IntEnum):

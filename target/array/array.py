@@ -400,6 +400,7 @@ class Array:
 def _create_access_control(config: ArrayConfig, secrets: Secrets) -> AccessControl:
     access = AccessControl(secrets.access_rules, os.urandom, is_own_or_shim_user)
     access.open_luns = config.open_luns
+    access.quorum_luns = config.quorum_luns
     access.discovery = secrets.discovery_rule
     return access
 

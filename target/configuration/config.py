@@ -178,6 +178,12 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True, dict=True):
         return None if len(luns) == len(self.volumes) else luns
 
     @property
+    def quorum_luns(self) -> frozenset[int]:
+        """The LUNs of the active/passive quorum disks, which hosts must reserve through a shim."""
+        passive = {pair.volume for pair in self.pairs if not pair.is_active_active}
+        return frozenset(volume.lun for volume in self.volumes if volume.quorum and volume.name in passive)
+
+    @property
     def site_name(self) -> str:
         """The name of this array for messages: its site, or else ``array SERIAL``."""
         return self.site or f"array {self.serial}"

@@ -15,7 +15,7 @@ from typing import Any
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.nexus import ITNexus, is_valid_name_length
-from storage_model.protocol.pair_cdb import SHARED_SHIM, SHIM_LOGIN_KEY, USER_LOGIN_KEY
+from storage_model.protocol.pair_cdb import QUORUM_ONLY_LOGIN_KEY, SHARED_SHIM, SHIM_LOGIN_KEY, USER_LOGIN_KEY
 from storage_model.quoting import quote
 from storage_model.standards.iscsi_chap import CHAP_KEYS
 from storage_model.standards.iscsi_pdu import LoginRequestPdu, LoginResponsePdu, LoginStatus, Opcode, Stage
@@ -135,6 +135,7 @@ class LoginNegotiation:
         self._peer_host = peer_host
         self._peer_user = peer_user
         self._shim = ""  # the initiator name of the shim that relays this login, if it has declared one
+        self._quorum_luns: frozenset[int] | None = None  # set if that shim relays only the quorum disks
         self._chap: TargetChap | None = None  # set once AuthMethod=CHAP is negotiated
         self._target = target
         self._limits = limits
@@ -209,6 +210,8 @@ class LoginNegotiation:
     def mask(self) -> LunMask:
         """The access rights of the session."""
         mask = self.rule.mask or NO_RULES
+        if self._quorum_luns is not None:
+            mask = mask.limit_session(self._quorum_luns)
         return replace(mask, is_relayed=True) if self._shim == (mask.shim or SHARED_SHIM) else mask
 
     def set_redirection(self, address: str) -> None:
@@ -243,6 +246,8 @@ class LoginNegotiation:
         if rule is None or (rule != self.rule and not self.is_complete) or rule.revokes_access(self.rule, luns):
             return False
         self.rule = replace(rule, chap=self.rule.chap)  # keep the account that the initiator authenticated with
+        if self._quorum_luns is not None:
+            self._quorum_luns = self._access.quorum_luns
         self.has_old_secret = self._chap is not None and not self._chap.can_repeat(rule.chap, rule.mutual)
         return True
 
@@ -355,6 +360,8 @@ class LoginNegotiation:
 
         # A shim adds its name to each login that it relays.
         self._shim = pairs.pop(SHIM_LOGIN_KEY, "")
+        if pairs.pop(QUORUM_ONLY_LOGIN_KEY, "") == "Yes":
+            self._quorum_luns = self._access.quorum_luns
         if self._shim not in ("", SHARED_SHIM, rule.shim) and not self.is_discovery:
             raise RemoteProtocolError(
                 "the login came through the shim of another host; start the shim with this host's token",

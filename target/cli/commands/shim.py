@@ -44,9 +44,9 @@ The script of pairvol host add --script runs this command, and plain host add pr
 hand-written access rules needs no token, but --array and any CHAP options. --systemd also installs the resource agents
 for Pacemaker, and makes Pacemaker start after the shim.
 
-Point the host's iSCSI initiator at --listen instead of the array. All commands pass through unchanged, except that a
-RESERVE of a quorum volume is arbitrated between the two arrays: at most one host across both sites gets GOOD, and
-all others get RESERVATION CONFLICT. If the array is down, the shim keeps its port and waits.
+Log the host in at --listen instead of the array or, with --quorum-only, at both. All commands pass through unchanged,
+except that a RESERVE of a quorum volume is arbitrated between the two arrays: at most one host across both sites gets
+GOOD, and all others get RESERVATION CONFLICT. If the array is down, the shim keeps its port and waits.
 
 exit status: 0 after SIGINT or SIGTERM; 2 for invalid arguments, or if the array refuses the shim
 """
@@ -87,6 +87,12 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
         help="time limit for arbitrating a RESERVE, after which it fails with RESERVATION CONFLICT"
         " (default %(default)s; keep it below the "
         "initiator's ping timeout)",
+    )
+
+    parser.add_argument(
+        "--quorum-only",
+        action="store_true",
+        help="relay only the active/passive quorum disks; the host logs in to the array directly for its other volumes",
     )
 
     add_chap_arguments(parser.add_argument_group("CHAP without a token"))
@@ -130,6 +136,7 @@ def build_configuration(args: argparse.Namespace) -> ShimConfig:
         name=args.name,
         broker=broker_from_arguments(vars(args)),
         trace=TraceLevel.STEPS if args.trace else TraceLevel.OFF,
+        is_quorum_only=args.quorum_only,
     )
 
 
@@ -177,6 +184,8 @@ def _render_settings(config: ShimConfig, *, is_quiet: bool) -> str:
         options += f" --advertise {config.advertise}"
     if config.trace is not TraceLevel.OFF:
         options += " --trace cdb"
+    if config.is_quorum_only:
+        options += " --quorum-only"
     if is_quiet:
         options += " --quiet"
     return (

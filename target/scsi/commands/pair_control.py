@@ -80,7 +80,7 @@ def read_pair_names(lu: LogicalUnit) -> tuple[str, str] | None:
 
 
 def _list_pair_names(context: CommandContext) -> list[PairName]:
-    units = context.server.nexuses.visible_units(context.task.nexus)
+    units = context.server.nexuses.get_host_units(context.task.nexus)
     return [(lun, *names) for lun, unit in units.items() if (names := read_pair_names(unit))]
 
 

@@ -1,7 +1,7 @@
 """LUN masking: the logical units that an I_T nexus may see, its permissions and the site of its host."""
 
 from collections.abc import Collection, Container, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Any
 
@@ -44,6 +44,17 @@ class LunMask:
     """False if the access rule allows a RESERVE of a quorum disk that no shim arbitrates."""
     can_see_exports: bool = True
     """False if the initiator's name, which anybody can claim, must not give it the snapshots exported to that name."""
+    session_luns: frozenset[int] | None = None
+    """The only LUNs that this session shows, if its host uses other sessions for the rest of its ``luns``."""
+
+    @property
+    def visible_luns(self) -> frozenset[int] | None:
+        """The LUNs that the session shows, or None for all."""
+        return self.luns if self.session_luns is None else self.session_luns
+
+    def limit_session(self, luns: frozenset[int]) -> LunMask:
+        """Return the mask of a session that shows only those ``luns`` which the host may use."""
+        return replace(self, session_luns=luns if self.luns is None else luns & self.luns, can_see_exports=False)
 
     @property
     def can_reserve_quorum(self) -> bool:

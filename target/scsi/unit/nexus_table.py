@@ -32,9 +32,16 @@ class NexusTable:
             return MaskedUnits(self.logical_units, self.get_allowed_luns(nexus))
         if self.masks:
             mask = self.masks.get(nexus)
-            if mask is not None and mask.luns is not None:
-                return MaskedUnits(self.logical_units, mask.luns)
+            if mask is not None and (luns := mask.visible_luns) is not None:
+                return MaskedUnits(self.logical_units, luns)
         return self.logical_units
+
+    def get_host_units(self, nexus: ITNexus) -> Mapping[int, LogicalUnit]:
+        """Like :meth:`visible_units`, but include the volumes for which the host uses its other sessions."""
+        mask = self.masks.get(nexus, NO_RULES)
+        if mask.session_luns is None:
+            return self.visible_units(nexus)
+        return MaskedUnits(self.logical_units, InitiatorLuns("", mask.luns, self.private_luns))
 
     def list_luns(self, nexus: ITNexus) -> list[int]:
         """Return the LUNs that REPORT LUNS shows to the nexus, in ascending order."""
@@ -43,11 +50,11 @@ class NexusTable:
     def get_allowed_luns(self, nexus: ITNexus) -> InitiatorLuns:
         """Return the LUNs that the nexus may see, whether or not they have an LU."""
         mask = self.masks.get(nexus, NO_RULES)
-        return InitiatorLuns(nexus.initiator_name if mask.can_see_exports else "", mask.luns, self.private_luns)
+        return InitiatorLuns(nexus.initiator_name if mask.can_see_exports else "", mask.visible_luns, self.private_luns)
 
     def has_lun_list(self, nexus: ITNexus) -> bool:
         """Return True if the LUN mask of the nexus allows only certain volumes."""
-        return self.masks.get(nexus, NO_RULES).luns is not None
+        return self.masks.get(nexus, NO_RULES).visible_luns is not None
 
     def hidden_units(self, nexus: ITNexus) -> Iterable[LogicalUnit]:
         """Return the logical units that the LUN mask hides from the nexus."""

@@ -54,6 +54,7 @@ class Portal:
     receive_buffer: memoryview = field(default_factory=lambda: memoryview(bytearray(1 << 16)))
     splice_pipe: CountingSplicePipe = field(default_factory=lambda: CountingSplicePipe())
     reply_throttle: InputThrottle = field(default_factory=InputThrottle)
+    is_quorum_only: bool = False
     connections: list[RelayedConnection] = field(default_factory=list)
     events: list[Event] = field(default_factory=list)
     dialling: set[asyncio.Task[None]] = field(default_factory=set)
