@@ -30,29 +30,26 @@ def lacks_name(name: str) -> bool:
 
 
 def attach(shim: str, quorum_lun: int, name: str, deadline: float) -> None:
-    """Give the group's volume ``name`` a map with the path through the shim, and its name in /dev/pairvol.
+    """Give the group's volume ``name`` a map with a path to the shim's array, and its name in /dev/pairvol.
 
     Repeating it is harmless. Raises DiskError or OSError.
     """
     _, luns = group.list_luns(shim, quorum_lun)
     if (lun := luns.get(name)) is None:
         raise DiskError("it has left the group")
-    disks = linux.list_disks(shim)
-    attached = [disks[each].read_udev_wwid() for each in luns.values() if each in disks and disks[each].find_map()]
-    model = find_model(_RULES, attached)
+    disks = linux.list_own_disks(shim, quorum_lun)
+    attached = [disks[each] for each in luns.values() if each in disks and disks[each].find_map()]
+    model = find_model(_RULES, [each.read_udev_wwid() for each in attached])
 
-    linux.find_disk(shim, quorum_lun).scan(lun)
-    _wait_for("its disk", lambda: lun in linux.list_disks(shim), deadline)
-    disk = linux.find_disk(shim, lun)
+    attached[0].scan(lun)
+    disk = _wait_for("its disk", lambda: linux.list_own_disks(shim, quorum_lun).get(lun), deadline)
     wwid = _identify(disk)
     link = NAMES / declare_name(model, name, wwid)
 
     # Until multipath knew the WWID, LVM was free to activate the volume on this single path.
     disk.remove_bypassing_holders()
     disk.list_wwid(wwid)
-    _wait_for("its multipath map", disk.try_create_map, deadline)
-    multipath_map = disk.find_map()
-    assert multipath_map is not None
+    multipath_map = _wait_for("its multipath map", disk.try_create_map, deadline)
     _wait_for(str(multipath_map.path), multipath_map.path.exists, deadline)
     if not link.exists():  # the map is older than the rules
         multipath_map.map_partitions()
@@ -105,8 +102,9 @@ def _parse_name(file: Path) -> str:
     return file.stem.removeprefix("70-pairvol-name-")
 
 
-def _wait_for(description: str, is_present: Callable[[], object], deadline: float) -> None:
-    while not is_present():
+def _wait_for[T](description: str, find: Callable[[], T | None], deadline: float) -> T:
+    while not (found := find()):
         if time.monotonic() >= deadline:
             raise DiskError(f"{description} has not appeared")
         time.sleep(_POLL_SECONDS)
+    return found

@@ -2,17 +2,23 @@
 
 import json
 import struct
+import time
 from collections.abc import Iterable
 
 from initiator_shim.resource_agent import linux
 from initiator_shim.resource_agent.linux import MultipathMap
 from initiator_shim.resource_agent.ownership import DiskError, DiskPath, NoSession, read_pair_status
 
+NOT_ATTACHED = "this node has no multipath map of it at its own site; repeat the node's setup from pairvol host add"
+
 # PAIR CONTROL IN, as in ``storage_model.protocol``, which is too slow to import for each action.
 _NAMES_BYTES = 256 << 10
 _REPORT_PAIR_NAMES = struct.pack(">BB8xI2x", 0xC0, 0x02, _NAMES_BYTES)
 _QUORUM_FLAG = 0x01
 _UDEV_PROBE_SECONDS = 10.0
+_LOGIN_SECONDS = 10.0
+"""The wait for a direct session. The unit pairvol-login repeats a failed login after 5 s."""
+_POLL_SECONDS = 0.2
 
 type Members = dict[str, MultipathMap | None]
 """The map of each data volume, by name. It is None if this node has not attached the volume."""
@@ -44,10 +50,10 @@ def find_quorum_lun(shim: str, group: str) -> int:
 def list_members(shim: str, quorum_lun: int) -> tuple[str, Members]:
     """Return the present group of a quorum disk, and those of its data volumes that this node may use.
 
-    Raises DiskError.
+    Raises DiskError or OSError.
     """
     group, luns = list_luns(shim, quorum_lun)
-    disks = linux.list_disks(shim)
+    disks = linux.list_own_disks(shim, quorum_lun)
     return group, {name: disks[lun].find_map() if lun in disks else None for name, lun in luns.items()}
 
 
@@ -58,6 +64,23 @@ def list_luns(shim: str, quorum_lun: int) -> tuple[str, dict[str, int]]:
     if group is None:
         raise DiskError(f"the quorum disk at LUN {quorum_lun} is no longer replicated; see pairvol status")
     return group, {name: lun for name, lun in groups[group].items() if lun != quorum_lun}
+
+
+def wait_for_session(shim: str, quorum_lun: int) -> None:
+    """Wait until this node has a path to the group's data at the shim's array. Raises DiskError or OSError.
+
+    The direct session can log in seconds later than that through the shim. Without it, a win would move the primaries
+    out of the node's reach, and :func:`list_members` would miss a volume that the node uses through the other site.
+    """
+    _, luns = list_luns(shim, quorum_lun)
+    deadline = time.monotonic() + _LOGIN_SECONDS
+    while luns:
+        disks = linux.list_own_disks(shim, quorum_lun)
+        if any(lun in disks and disks[lun].is_in_map and disks[lun].is_online for lun in luns.values()):
+            return
+        if time.monotonic() >= deadline:
+            raise DiskError(f"{min(luns)}: {NOT_ATTACHED}")
+        time.sleep(_POLL_SECONDS)
 
 
 def check_closed(maps: Iterable[MultipathMap | None]) -> None:

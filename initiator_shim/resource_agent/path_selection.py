@@ -24,17 +24,14 @@ class PathSelection:
         self._list_volumes = list_volumes
         self._has_disk = has_disk
 
-    def check_shim_paths(self) -> None:
-        """Reinstate each failed path through the shim that leads to a working primary.
-
-        This does not undo a move by :meth:`check_other_paths`, which may have chosen another portal of the same array.
-        """
-        self._for_each_volume(lambda volume: volume.recover_shim_path(is_last_resort=not self._has_disk()))
+    def check_own_paths(self) -> None:
+        """Keep a path to this site's array usable in each map, while that array has the primary."""
+        self._for_each_volume(Volume.recover_own_path)
 
     def check_other_paths(self) -> None:
-        """While this node cannot renew the quorum disk, move each map to another path that leads to the primary."""
+        """While this node cannot renew the quorum disk, move each map to the other site if that has the primary."""
         if not self._has_disk():
-            self._for_each_volume(Volume.select_other_path)
+            self._for_each_volume(Volume.select_other_site)
 
     def _for_each_volume(self, action: Callable[[Volume], None]) -> None:
         for volume in self._list_volumes():

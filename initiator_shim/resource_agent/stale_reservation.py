@@ -21,7 +21,7 @@ _KEY = 1
 
 def clear(volume: DataVolume) -> None:
     """Remove the reservation and its keys, if the volume has it. The arrays must be fencing. Raises DiskError."""
-    path = volume.shim_path
+    path = volume.own_path
     length, kind = _RESERVATION.unpack(path.execute(_READ_RESERVATION, data_in_length=_RESERVATION.size))
     if length and kind == _WRITE_EXCLUSIVE_ALL_REGISTRANTS:
         _reserve_out(path, _REGISTER_AND_IGNORE_EXISTING_KEY, 0, _KEY)

@@ -72,13 +72,24 @@ class Upkeep:
         """Return the group's volumes that have a map on this node. Thread-safe."""
         return [volume for volume in self._volumes.values() if volume.map.exists]
 
-    def can_write(self, *, through_shim: bool) -> bool:
-        """Return True if this node can write each volume, on the shim's path or on the others.
+    def can_write(self, *, at_own_site: bool) -> bool:
+        """Return True if this node can write each volume, at its own site or else at the other.
 
         Raises NotOwner. Thread-safe.
         """
         volumes = self.list_attached()
-        return bool(volumes) and all(volume.can_write(through_shim=through_shim) for volume in volumes)
+        return bool(volumes) and all(volume.can_write(at_own_site=at_own_site) for volume in volumes)
+
+    def check_session(self) -> None:
+        """Raise DiskError if no volume has a path to this site's array. Sends no command. Thread-safe."""
+        problem = None
+        for volume in self.list_attached():
+            try:
+                return volume.check_own_path()
+            except (DiskError, OSError) as error:
+                problem = error
+        if problem is not None:
+            raise DiskError(str(problem))
 
     def follow_group(self) -> None:
         """Find the volumes that have joined or left the group, and check their reservations and paths."""
@@ -92,7 +103,7 @@ class Upkeep:
             has_array = True
             for volume in self.list_attached():
                 if volume.map not in self._cleared_maps:
-                    stale_reservation.clear(volume.find_shim_path())
+                    stale_reservation.clear(volume.find_own_path())
                     self._cleared_maps.add(volume.map)
                 volume.avoid_lost_site()
         self._has_array = has_array
@@ -129,7 +140,7 @@ class Upkeep:
         volumes = {}
         missing = []
         for name, found in self._list_volumes().items():
-            # A volume that has only lost its path through the shim can still be written on another.
+            # A volume that has only lost its path to this site can still be written on another.
             if volume := found or self._volumes.get(name):
                 volumes[name] = volume
             if volume is None or (found and attachment.lacks_name(name)):

@@ -7,7 +7,6 @@ from initiator_shim.resource_agent import journal, ownership, stale_reservation
 from initiator_shim.resource_agent.linux import LinuxDisk, MultipathMap
 from initiator_shim.resource_agent.ownership import DataVolume, DiskError
 
-NOT_ATTACHED = "this node has no multipath map of it through the shim; repeat the node's setup from pairvol host add"
 CANNOT_ATTACH = "repeat the node's setup from pairvol host add, because the agent cannot attach it"
 
 _CAPACITY = struct.Struct(">QI")
@@ -18,65 +17,71 @@ _MBR_SIGNATURE = b"\x55\xaa"
 
 
 class Volume:
-    """A data volume of the resource with the disk ``quorum``. The methods raise NotOwner, DiskError or OSError."""
+    """A data volume of the resource with the disk ``quorum``. The methods raise NotOwner, DiskError or OSError.
+
+    Its *own* paths lead to the array of the node's shim, either directly or through that shim.
+    """
 
     def __init__(self, name: str, multipath_map: MultipathMap, quorum: LinuxDisk) -> None:
         self.name = name
         self.map = multipath_map
         self._quorum = quorum
 
-    def find_shim_path(self) -> DataVolume:
-        """Return the volume's name and its path through the shim."""
-        return DataVolume(self.name, self._find_shim_disk())
+    def find_own_path(self) -> DataVolume:
+        """Return the volume's name and the best of its own paths."""
+        return DataVolume(self.name, self._find_own_disk())
+
+    def check_own_path(self) -> None:
+        """Raise DiskError unless the map has an own path that is online."""
+        if not self._find_own_disk().is_online:
+            raise DiskError(f"{self.name} has no iSCSI session with this site's array; see iscsiadm -m session -P 1")
 
     def acquire(self) -> None:
         """Make the volume writable after a win, without multipathd."""
-        stale_reservation.clear(self.find_shim_path())
+        disk = self._find_own_disk()
+        stale_reservation.clear(DataVolume(self.name, disk))
 
         # The map still prefers the former primary, whose site may be silent. multipathd reinstates a path that works.
         self.map.enable_queueing()
         with contextlib.suppress(DiskError):  # multipathd is reloading the map, and sets the states itself
-            self.map.set_usable(self._find_shim_disk(), is_usable=True)
-            self._fail_other_paths()
+            self.map.set_usable(disk, is_usable=True)
+            self._fail_paths(are_own=False)
 
     def avoid_lost_site(self) -> None:
         """Keep I/O off the paths to a disconnected peer. Each reload of the map makes the kernel use them again."""
-        if not ownership.is_link_up(self._quorum) and ownership.is_at_primary(self._find_shim_disk()):
-            self._fail_other_paths()
+        if not ownership.is_link_up(self._quorum) and ownership.is_at_primary(self._find_own_disk()):
+            self._fail_paths(are_own=False)
 
-    def _fail_other_paths(self) -> None:
-        for disk in self._list_other_paths():
+    def _fail_paths(self, *, are_own: bool) -> None:
+        for disk in self._list_paths(are_own=are_own):
             self.map.set_usable(disk, is_usable=False)
 
-    def can_write(self, *, through_shim: bool) -> bool:
-        """Return True if this node can write on the shim's path, or else on another. Raises only NotOwner."""
+    def can_write(self, *, at_own_site: bool) -> bool:
+        """Return True if this node can write on an own path, or else on another. Raises only NotOwner."""
         try:
-            disks = [disk for disk in self.map.list_disks() if disk.is_in_map and disk.is_online]
-            chosen = [disk for disk in disks if self._is_through_shim(disk) == through_shim]
+            disks = [disk for disk in self._list_paths(are_own=at_own_site) if disk.is_online]
         except DiskError, OSError:  # a disk has just disappeared
             return False
-        return ownership.can_write(self.name, chosen)
+        return ownership.can_write(self.name, disks)
 
-    def recover_shim_path(self, *, is_last_resort: bool) -> None:
-        """Reinstate the path through the shim if it leads to a working primary.
-
-        With ``is_last_resort``, do that only if the map has no usable path.
-        """
-        if is_last_resort and self.map.list_paths(is_usable=True):
+    def recover_own_path(self) -> None:
+        """If the kernel has failed all own paths, reinstate one that leads to a working primary."""
+        if any(map(self._is_own, self.map.list_paths(is_usable=True))):
             return
         for disk in self.map.list_paths(is_usable=False):
-            if disk.is_online and self._is_through_shim(disk) and ownership.is_serving(disk):
+            if disk.is_online and self._is_own(disk) and ownership.is_serving(disk):
                 self.map.set_usable(disk, is_usable=True)
+                return
 
-    def select_other_path(self) -> None:
-        """If another path leads to a working primary, let the map use that in place of the shim's."""
+    def select_other_site(self) -> None:
+        """If a path to the other site leads to a working primary, let the map use that in place of the own paths."""
         usable = self.map.list_paths(is_usable=True)
-        if usable and not any(map(self._is_through_shim, usable)):
+        if usable and not any(map(self._is_own, usable)):
             return
         for disk in usable + self.map.list_paths(is_usable=False):
-            if disk.is_online and not self._is_through_shim(disk) and ownership.is_serving(disk):
+            if disk.is_online and not self._is_own(disk) and ownership.is_serving(disk):
                 self.map.set_usable(disk, is_usable=True)
-                self.map.set_usable(self._find_shim_disk(), is_usable=False)
+                self._fail_paths(are_own=True)
                 return
 
     def remove_holders(self) -> None:
@@ -87,7 +92,7 @@ class Volume:
     def map_partitions(self) -> None:
         """Map the partitions, if the volume has an MBR or a GPT. Without one, the wait for udev would be in vain."""
         _, block_bytes = self._read_capacity()
-        first_block = self._find_shim_disk().execute(_READ_FIRST_BLOCK, data_in_length=block_bytes)
+        first_block = self._find_own_disk().execute(_READ_FIRST_BLOCK, data_in_length=block_bytes)
         if first_block[510:512] == _MBR_SIGNATURE:
             self.map.map_partitions()
 
@@ -97,7 +102,7 @@ class Volume:
         lacking = [disk for disk in self._quorum.list_paths() if disk.session not in known]
         reachable = self._omit_lost_site(lacking)
         for disk in reachable:
-            disk.scan(self._find_shim_disk().lun)
+            disk.scan(self._find_own_disk().lun)
         return reachable == lacking
 
     def add_returning_paths(self) -> None:
@@ -116,8 +121,9 @@ class Volume:
         if old_bytes >= size_bytes:
             return
 
-        self._find_shim_disk().grow_to(size_bytes)
-        other_paths = self._list_other_paths()
+        own_disk = self._find_own_disk()
+        own_disk.grow_to(size_bytes)
+        other_paths = [disk for disk in self.map.list_disks() if disk.is_in_map and disk != own_disk]
         reachable = self._omit_lost_site(other_paths)
         for disk in other_paths:
             if disk in reachable:
@@ -132,27 +138,30 @@ class Volume:
 
     def _read_capacity(self) -> tuple[int, int]:
         """Return the number of blocks, and the bytes of each."""
-        capacity = self._find_shim_disk().execute(_READ_CAPACITY_16, data_in_length=_CAPACITY.size)
+        capacity = self._find_own_disk().execute(_READ_CAPACITY_16, data_in_length=_CAPACITY.size)
         last_block, block_bytes = _CAPACITY.unpack(capacity)
         return last_block + 1, block_bytes
 
-    def _is_through_shim(self, disk: LinuxDisk) -> bool:
-        return disk.session == self._quorum.session
+    def _is_own(self, disk: LinuxDisk) -> bool:
+        return disk.port == self._quorum.port
 
-    def _find_shim_disk(self) -> LinuxDisk:
-        """Return the path in the map that shares its session with the quorum disk."""
-        for disk in self.map.list_disks():
-            if disk.is_in_map and self._is_through_shim(disk):
-                return disk
-        raise DiskError(f"{self.name} has no multipath map with a path through the shim; see multipath -ll")
+    def _list_paths(self, *, are_own: bool) -> list[LinuxDisk]:
+        """Return the map's own paths, or its others."""
+        return [disk for disk in self.map.list_disks() if disk.is_in_map and self._is_own(disk) == are_own]
 
-    def _list_other_paths(self) -> list[LinuxDisk]:
-        return [disk for disk in self.map.list_disks() if disk.is_in_map and not self._is_through_shim(disk)]
+    def _find_own_disk(self) -> LinuxDisk:
+        """Return an own path of the map. Prefer one that is online, and then one that the kernel has not failed."""
+        disks = self._list_paths(are_own=True)
+        if not disks:
+            raise DiskError(f"{self.name} has no multipath map with a path to this site's array; see multipath -ll")
+        failed = self.map.list_paths(is_usable=False) if len(disks) > 1 else []
+        return min(disks, key=lambda disk: (not disk.is_online, disk in failed))
 
     def _omit_lost_site(self, disks: list[LinuxDisk]) -> list[LinuxDisk]:
-        """Return those ``disks`` that are online, unless the sites are disconnected.
+        """Return those ``disks`` that are online. If the sites are disconnected, return only own paths.
 
         A command to a site that has gone silent would wait for up to 15 s, until open-iscsi gives up the session.
         """
         online = [disk for disk in disks if disk.is_online]
-        return online if online and ownership.is_link_up(self._quorum) else []
+        own = [disk for disk in online if self._is_own(disk)]
+        return online if own != online and ownership.is_link_up(self._quorum) else own

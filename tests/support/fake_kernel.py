@@ -27,7 +27,7 @@ WAIT_SECONDS = 45.0
 
 
 class Devices(NamedTuple):
-    """The devices of one LUN: its path through the shim, its path to the other site, and their map."""
+    """The devices of one LUN: its paths to the node's own site and to the other, and their map."""
 
     near: LinuxDisk
     far: LinuxDisk
@@ -39,7 +39,7 @@ class Devices(NamedTuple):
         return cls(near, far, Path(f"/dev/mapper/map-{lun}"))
 
 
-QUORUM = Devices.of(QUORUM_LUN).near
+QUORUM = LinuxDisk(Path(f"/dev/shim-{QUORUM_LUN}"))
 DATA = Devices.of(1)
 
 
@@ -50,7 +50,7 @@ def _get_lun(device: Path) -> int:
 class FakeKernel:
     """The state of one node. Tests change its attributes, and the agents' module ``linux`` calls its methods."""
 
-    def __init__(self, host: QuorumHost, other_site: Program, cleanup: ExitStack) -> None:
+    def __init__(self, host: QuorumHost, own_site: Program, other_site: Program, cleanup: ExitStack) -> None:
         self.parameters = "group=quorum"
         self.offline: set[LinuxDisk] = set()
         self.in_map: set[LinuxDisk] = set()
@@ -71,6 +71,7 @@ class FakeKernel:
 
         self.directory = Path(cleanup.enter_context(TemporaryDirectory()))
         self._host = host
+        self._own_site = own_site
         self._other_site = other_site
         self._cleanup = cleanup
         self._sessions: dict[LinuxDisk, Device] = {}
@@ -78,16 +79,19 @@ class FakeKernel:
 
     def attach(self, lun: int, *, has_map: bool = True) -> None:
         devices = Devices.of(lun)
-        account = self._host.chap.user, self._host.chap.secret.value.decode()
-        for disk, portal in ((devices.near, self._host.shim), (devices.far, self._other_site)):
-            url = f"iscsi://127.0.0.1:{portal.port}/{portal.iqn}/{lun}"
-            session = Device(url, self._host.iqn, chap=account, retry_unit_attention=True)
-            self._sessions[disk] = self._cleanup.enter_context(session)
+        for disk, portal in ((devices.near, self._own_site), (devices.far, self._other_site)):
+            self.log_in(disk, portal)
             if has_map:
                 self._rescan(disk)
                 self.sizes[devices.map] = self.sizes[disk.path]
                 self.in_map.add(disk)
         self._luns[lun] = devices.near
+
+    def log_in(self, disk: LinuxDisk, portal: Program) -> None:
+        account = self._host.chap.user, self._host.chap.secret.value.decode()
+        url = f"iscsi://127.0.0.1:{portal.port}/{portal.iqn}/{_get_lun(disk.path)}"
+        session = Device(url, self._host.iqn, chap=account, retry_unit_attention=True)
+        self._sessions[disk] = self._cleanup.enter_context(session)
 
     async def run(self, action: str, module: str = AGENT, wrapper: Sequence[str] = ()) -> int:
         """Run an action as Pacemaker does, and return its exit status."""
@@ -138,8 +142,14 @@ class FakeKernel:
 
     # sysfs and /dev
 
-    def list_luns(self, portal: str) -> dict[int, LinuxDisk]:
+    def list_relayed(self, shim: str) -> dict[int, LinuxDisk]:
+        return {QUORUM_LUN: QUORUM}
+
+    def list_luns(self, shim: str, quorum_lun: int) -> dict[int, LinuxDisk]:
         return dict(self._luns)
+
+    def port(self, disk: LinuxDisk) -> bool:
+        return self.session(disk) == "far"
 
     def session(self, disk: LinuxDisk) -> str:
         return disk.path.name.partition("-")[0]
@@ -248,10 +258,11 @@ class FakeKernel:
 
 
 @asynccontextmanager
-async def running_kernel(host: QuorumHost, other_site: Program) -> AsyncIterator[FakeKernel]:
+async def running_kernel(host: QuorumHost, own_site: Program, other_site: Program) -> AsyncIterator[FakeKernel]:
     """Yield a node that has attached ``QUORUM`` and ``DATA``. The end of the block stops the agent."""
     with ExitStack() as cleanup:
-        kernel = FakeKernel(host, other_site, cleanup)
+        kernel = FakeKernel(host, own_site, other_site, cleanup)
+        kernel.log_in(QUORUM, host.shim)
         kernel.attach(QUORUM_LUN, has_map=False)
         kernel.attach(_get_lun(DATA.map))
 
