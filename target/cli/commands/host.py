@@ -50,7 +50,7 @@ script of host set --script, or reboot the host. The array cannot check that you
 and a new script. A host that had logged out before the WWID changed normally needs no reattach.
 """
 _VOLUME_ADVICE = {SURPLUS_WORD: "--volume before the names of volumes"}
-_START_SHIM = "echo {} | pairvol shim --systemd -"  # echo is built into the shell, so no process has the token
+_START_SHIM = "echo {} | pairvol shim --systemd --quorum-only -"  # echo is a builtin, so no process has the token
 _LIST_HEADER = ("HOST", "NEAR", "ACCESS", "CHAP", "SESSIONS", "VOLUMES")
 
 
@@ -172,7 +172,7 @@ def _format_host(args: argparse.Namespace, host: HostAddResult) -> str:
     if host.shim:
         lines += ["", "# That also starts the shim. For a setup by hand, use this token, which is a secret:"]
         lines.append(format_command(_START_SHIM, host.shim.token))
-        lines.append("# Run no discovery on this host: it would reset the logins, and bypass the shim.")
+        lines.append("# Run no discovery on this host: it would reset the logins.")
     return join_lines(lines)
 
 

@@ -28,13 +28,17 @@ class Login(NamedTuple):
     site: HostPaths
     portal: str
 
+    @property
+    def is_relayed(self) -> bool:
+        return self.portal.startswith(f"{DEFAULT_LISTEN},")
+
 
 def list_logins(host: HostAddResult) -> Iterator[Login]:
-    """Yield the host's logins. A shim replaces the first portal of its site."""
+    """Yield the host's logins. That through a shim has the quorum disks, and the others have the data."""
     for site in host.sites:
         portals = site.portals if _needs_multipath(host) else ()
         if host.shim and host.shim.site == site.site:
-            portals = (Portal(str(DEFAULT_LISTEN), site.portals[0].tag), *portals[1:])
+            portals = (Portal(str(DEFAULT_LISTEN), site.portals[0].tag), *portals)
         yield from (Login(site, _format_portal(portal)) for portal in portals)
 
 
@@ -118,7 +122,7 @@ def _format_variables(host: HostAddResult) -> Iterator[str]:
         "shim_token": host.shim.token if host.shim else "",
         "shim_portal": DEFAULT_LISTEN,
         "shim_arrays": " ".join(_list_shim_arrays(host.shim, shim_site)) if host.shim and shim_site else "",
-        "relayed_portal": _format_portal(shim_site.portals[0]) if shim_site else "",
+        "own_portals": " ".join(map(_format_portal, shim_site.portals)) if shim_site else "",
         "reattach_command": advise_reattach(host.name, rejected).format() if rejected else "",
     }
     yield from (format_command("{}={:option}", name, value) for name, value in variables.items())
@@ -132,8 +136,8 @@ def _list_shim_arrays(shim: HostShim, site: HostPaths) -> list[str]:
 
 
 def _group_by_site(logins: list[Login]) -> Iterator[tuple[str, ...]]:
-    """Yield the name, the target and the portals of each site at which the host logs in."""
-    for site, site_logins in groupby(logins, key=lambda login: login.site):
+    """Yield the name, the target and the portals of each site at which the host logs in. A shim counts separately."""
+    for (site, _), site_logins in groupby(logins, key=lambda login: (login.site, login.is_relayed)):
         yield escape_controls(site.site), site.target, *(login.portal for login in site_logins)
 
 

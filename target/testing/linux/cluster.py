@@ -45,7 +45,8 @@ _SHORTEN_FIRST_ELECTION = """
     chown hacluster:haclient $CIB_file*
 """
 _ARE_PATHS_UP = """
-    [ "$(grep -hx LOGGED_IN /sys/class/iscsi_session/*/state | wc -l)" = 2 ] || { iscsiadm -m session -P 1; exit 1; }
+    sessions=$(cat /sys/class/iscsi_session/*/state | grep -cx LOGGED_IN || true)
+    [ $sessions = $(iscsiadm -m node | wc -l) ] || { iscsiadm -m session -P 1; exit 1; }
     if dmsetup status --target multipath | grep -E ':[0-9]+ F '; then exit 1; fi"""
 _HAS_NO_RESOURCE = '! for name in quorum challenge; do crm_resource --locate -r $name; done | grep -w "$HOSTNAME"'
 _FAILED_ACTIONS = "Failed Resource Actions:"

@@ -179,13 +179,17 @@ async def test_host_add_prints_the_shim_and_the_login_through_it(lab: QuorumSite
 
     login = re.compile(r"-T (\S+) -p (\S+),\d+")
     text = await lab.run(f"host add {NODE} --volume quorum --near paris")
-    (command,) = re.findall(r"^echo \w+ \| pairvol shim --systemd -$", text, re.MULTILINE)
+    (command,) = re.findall(r"^echo \w+ \| pairvol shim --systemd --quorum-only -$", text, re.MULTILINE)
     assert login.findall(text) == [(paris.iqn, "127.0.0.1:3261")]
     assert "PAIRVOL" not in await lab.run("host set node1 --script"), "the host needs no multipath settings"
 
     await lab.run("volume add data 8M --active-passive")
     text = await lab.run("host set node1 --volume data")
-    assert login.findall(text) == [(berlin.iqn, f"127.0.0.1:{berlin.port}"), (paris.iqn, "127.0.0.1:3261")]
+    assert login.findall(text) == [
+        (berlin.iqn, f"127.0.0.1:{berlin.port}"),
+        (paris.iqn, "127.0.0.1:3261"),
+        (paris.iqn, f"127.0.0.1:{paris.port}"),
+    ]
     assert command in text
     script = await lab.run("host set node1 --script")
     assert re.findall(r'"\$@" (\w+) 3\w+ (\w+)', script) == [("quorum", "quorum"), ("data", "data")]

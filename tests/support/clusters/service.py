@@ -90,22 +90,22 @@ def wait_until_healthy(nodes: Sequence[LinuxHost], pattern: str = "") -> None:
         raise
 
 
-def wait_for_both_paths(node: LinuxHost) -> None:
+def wait_for_sessions(node: LinuxHost, path_count: int = 2) -> None:
     command = f"""
-        [ $(cat /sys/class/iscsi_session/*/state | grep -c LOGGED_IN) = 2 ]
-        [ $(cat {_PATHS}/*/device/state | grep -c running) = 2 ]"""
+        [ $(cat /sys/class/iscsi_session/*/state | grep -c LOGGED_IN) = $(iscsiadm -m node | wc -l) ]
+        [ $(cat {_PATHS}/*/device/state | grep -c running) = {path_count} ]"""
     node.wait_until(command, RECOVERY_SECONDS)
 
 
-def wait_for_usable_paths(node: LinuxHost) -> None:
-    """Wait until the node's map has both paths, and multipathd has registered each as usable."""
-    wait_for_both_paths(node)
-    node.wait_until(f"[ $(dmsetup status $(realpath {DATA}) | grep -oE '[0-9]:[0-9]+ A ' | wc -l) = 2 ]")
+def wait_for_usable_paths(node: LinuxHost, path_count: int = 2) -> None:
+    """Wait until the node's map has all paths, and multipathd has registered each as usable."""
+    wait_for_sessions(node, path_count)
+    node.wait_until(f"[ $(dmsetup status $(realpath {DATA}) | grep -oE '[0-9]:[0-9]+ A ' | wc -l) = {path_count} ]")
 
 
-def assert_fenced(node: LinuxHost) -> None:
-    """Assert that a WRITE(10) of block 0, which ext4 and LVM do not use, is refused on both paths of ``node``."""
-    wait_for_both_paths(node)
+def assert_fenced(node: LinuxHost, path_count: int = 2) -> None:
+    """Assert that a WRITE(10) of block 0, which ext4 and LVM do not use, is refused on each path of ``node``."""
+    wait_for_sessions(node, path_count)
     statuses = node.run(f"""
         for path in $(ls {_PATHS}); do
             status={_SG_UNIT_ATTENTION}
@@ -115,7 +115,7 @@ def assert_fenced(node: LinuxHost) -> None:
             echo $status
         done
     """)
-    assert statuses.stdout.split() == [_SG_RESERVATION_CONFLICT] * 2, f"{node.name} is not fenced"
+    assert statuses.stdout.split() == [_SG_RESERVATION_CONFLICT] * path_count, f"{node.name} is not fenced"
 
 
 class Service:
@@ -128,6 +128,7 @@ class Service:
     def __init__(self, nodes: Sequence[LinuxHost], directory: Path) -> None:
         self.nodes = list(nodes)
         self.report: Callable[[str], object] = print
+        self.path_count = 2
         self._directory = directory
 
     def install(self, node: LinuxHost, pause_seconds: float = 0.2) -> None:
@@ -196,13 +197,13 @@ class Service:
 
         owner, standby = self.wait_for_owner()
         wait_until_healthy(self.nodes, rf"owned by \S+:{owner.name}\b")
-        wait_for_usable_paths(owner)
+        wait_for_usable_paths(owner, self.path_count)
         self.keep_writing(owner)
 
         disruption = self.measure_since(began)
         self.report(f"{disruption}; whole after {time.time() - began:.0f} s")
         self.assert_no_record_is_lost(owner)
-        assert_fenced(standby)
+        assert_fenced(standby, self.path_count)
         assert disruption.restarts in ([restarts] if isinstance(restarts, int) else restarts)
         assert max(disruption.outage_seconds, default=0) <= max_pause
         self.assert_undisturbed(owner, began)

@@ -35,8 +35,8 @@ def test_short_stop_of_the_owners_array_closes_no_path_that_is_in_use(service):
 @pytest.mark.suite("failover")
 def test_service_does_not_wait_for_multipathd_to_reinstate_its_path(service):
     """multipathd can fail the path to the primary on an old result, and then does not check it for 20 s."""
-    disk = "$(basename $(realpath /dev/disk/by-path/ip-127.0.0.1:3261-*-lun-1))"
     with service.surviving(restarts=0, max_pause=MAX_PAUSE_SECONDS) as (owner, _):
+        disk = f"$(basename $(realpath /dev/disk/by-path/ip-{owner.portal(owner.site)}-*-lun-1))"
         try:
             owner.run(f"multipathd fail path {disk}")  # which also ends its checks
             service.keep_writing(owner)
@@ -132,7 +132,7 @@ def test_standby_fences_an_owner_that_cannot_defend_the_disk(service):
 
 @pytest.mark.covers("A node boots while an array is down")
 def test_nodes_that_boot_while_an_array_is_down_log_in_when_it_returns(service):
-    """One node lacks the path through its shim, and the other that to the other site."""
+    """One node lacks the sessions with its own site, and the other that with the other site."""
     with service.surviving(restarts=1) as (owner, standby):
         standby.site.stop()
         for node in standby, owner:

@@ -102,13 +102,14 @@ def test_machine_without_its_network_gives_up_its_address_and_its_file_system(ma
         owner.restore()
 
 
-def test_postgresql_on_xfs_fails_over_if_the_owners_shim_stops(machines):
+def test_postgresql_on_xfs_fails_over_if_the_owner_loses_its_own_paths(machines):
     began = time.time()
     with machines.service.surviving(restarts=1) as (owner, standby):
         query(owner, "CREATE TABLE orders AS SELECT generate_series(1, 1000)")
-        owner.run("systemctl kill --signal=KILL pairvol-shim; systemctl stop pairvol-shim")
+        session = f"iscsiadm -m node -p {owner.address}:3260"
+        owner.run(f"{session} --logout")
         machines.service.keep_writing(standby)
-        owner.run("systemctl start pairvol-shim")
+        owner.run(f"{session} --login")
 
     assert re.search("XFS .*[Ss]hut(ting)? down", read_journal(owner, began)), "no agent has met a failed file system"
     assert query(standby, "SELECT count(*) FROM orders") == "1000"

@@ -7,7 +7,9 @@ import pytest
 
 from tests.support.clusters.faults import heartbeat_cut, queue_writes_and_freeze, site_without_power
 from tests.support.clusters.service import (
+    CLOSED_PATH_SECONDS,
     DATA,
+    LONG_FAULT_SECONDS,
     LOST_CHALLENGE,
     MAX_PAUSE_SECONDS,
     assert_fenced,
@@ -19,6 +21,8 @@ from tests.support.clusters.service import (
 pytestmark = [pytest.mark.system, pytest.mark.suite("clusters")]
 
 LOSSY_SECONDS = 60
+UNPAUSED_SECONDS = 2
+"""Less than open-iscsi needs to log in again."""
 IS_UNMOUNTED = "! grep /srv/shop /proc/mounts"
 
 
@@ -100,22 +104,41 @@ def test_thawed_owner_without_a_heartbeat_stops_and_none_of_its_queued_writes_la
         standby.run("dd if=/srv/shop/queued bs=1M iflag=direct status=none | cmp -n 1M - /dev/zero")
 
 
-@pytest.mark.covers("The owner's shim is killed")
-def test_killed_shim_restarts_nothing(service):
-    with service.surviving(restarts=0) as (owner, _):
-        owner.run("systemctl kill --signal=KILL pairvol-shim")
-        service.keep_writing(owner)
+@pytest.mark.covers("The owner's shim is killed or restarted")
+def test_killed_or_restarted_shim_does_not_pause_the_service(service):
+    with service.surviving(restarts=0, max_pause=UNPAUSED_SECONDS) as (owner, _):
+        for command in "kill --signal=KILL", "restart":
+            owner.run(f"systemctl {command} pairvol-shim")
+            service.keep_writing(owner, CLOSED_PATH_SECONDS)
 
 
-@pytest.mark.covers("The owner's shim stays down", "Defence")
-def test_owner_without_its_shim_gives_the_service_up(service):
+@pytest.mark.covers("The owner's shim stays down")
+def test_owner_without_its_shim_continues_until_the_standby_challenges_it(service):
     with service.surviving(restarts=1) as (owner, standby):
         try:
+            began = time.time()
             owner.run("systemctl kill --signal=KILL pairvol-shim; systemctl stop pairvol-shim")
+            service.keep_writing(owner, LONG_FAULT_SECONDS)
+            assert max(service.measure_since(began).outage_seconds, default=0) <= UNPAUSED_SECONDS
+            assert "its shim is not connected" in owner.site.pairvol("health", check=False).stdout
+
+            with heartbeat_cut(owner, standby):
+                service.keep_writing(standby)
+                wait_until_stopped(owner)
+        finally:
+            owner.run("systemctl start pairvol-shim")
+
+
+@pytest.mark.covers("The owner loses its paths to its own array, which keeps running", "Defence")
+def test_owner_without_its_direct_session_gives_the_service_up(service):
+    with service.surviving(restarts=1) as (owner, standby):
+        session = f"iscsiadm -m node -p {owner.portal(owner.site)}"
+        try:
+            owner.run(f"{session} --logout")
             service.keep_writing(standby)
             owner.run(IS_UNMOUNTED)
         finally:
-            owner.run("systemctl start pairvol-shim")
+            owner.run(f"{session} --login")
 
 
 @pytest.mark.covers("The owner's machine loses its network")

@@ -293,7 +293,11 @@ def test_script_sets_up_moves_and_removes_a_shim(sites: GuideHosts, node: LinuxH
     node.run("systemctl show -p After pacemaker | grep pairvol-shim")
 
     sites.run("berlin", "pairvol volume add data 16M --active-passive --group shop")
-    set_up(sites, "--group shop")
+    write_file(node, "/etc/multipath/conf.d/other.conf", "overrides {\n  no_path_retry fail\n}\n")
+    with pytest.raises(CommandFailed, match="overrides has no_path_retry fail"):
+        set_up(sites, "--group shop")
+    node.run("rm /etc/multipath/conf.d/other.conf")
+    set_up(sites)
     assert count_paths(node, "data") == 2
 
     # The resource agent keeps a path that cannot grow out of the map.
@@ -335,8 +339,8 @@ def test_script_sets_up_moves_and_removes_a_shim(sites: GuideHosts, node: LinuxH
     node.run("[ $(grep -rh reopen_max /etc/iscsi/nodes /var/lib/iscsi/nodes | grep -cv '= 0') = 0 ]")
 
     reboot(node)
-    node.wait_until("[ -e /dev/pairvol/quorum ] && [ $(iscsiadm -m session | wc -l) = 2 ]")
-    assert list_portals(node) == ["127.0.0.1:3261,2", PORTALS[0]]
+    node.wait_until("[ -e /dev/pairvol/quorum ] && [ $(iscsiadm -m session | wc -l) = 3 ]")
+    assert list_portals(node) == ["127.0.0.1:3261,2", *PORTALS]
 
     node.run(f"{SYSTEMCTL} enable open-iscsi")
     set_up(sites, "--read-only")
@@ -364,7 +368,7 @@ def test_agent_attaches_the_new_volumes_of_its_group(sites: GuideHosts, node: Li
     scanned = add("scanned")
     node.run(f"multipath -a {add('mapped')}; iscsiadm -m session --rescan; udevadm settle")
     node.run(f"""
-        for disk in $(realpath /dev/disk/by-path/ip-127.*); do
+        for disk in $(realpath /dev/disk/by-path/ip-192.0.2.1:*); do
             [ $(/lib/udev/scsi_id -gu $disk) != {scanned} ] || dmsetup create stale --table "0 8 linear $disk 0"
         done
         dmsetup info stale

@@ -310,3 +310,43 @@ def test_disk_that_udev_keeps_open_briefly_is_not_in_use(open_seconds: int, stat
     result = run_sh(replace_steps(make_host(BERLIN), f"{fakes}; require_no_service reason"))
     assert result.returncode == status, result.stderr
     assert ("the volumes are in use" in result.stderr) == bool(status)
+
+
+@pytest.mark.parametrize(
+    ("reached", "error"),
+    [
+        ("127.0.0.1:3261,1 198.51.100.1:3260,1", ""),
+        ("127.0.0.1:3261,1", "there is no session with berlin at 192.0.2.1:3260,1 198.51.100.1:3260,1"),
+        ("192.0.2.1:3260,1", "there is no session with berlin through the shim"),
+    ],
+)
+def test_node_needs_its_shim_and_one_direct_session_with_its_site(reached, error):
+    site = replace(BERLIN, portals=(*BERLIN.portals, Portal("198.51.100.1:3260", 1)))
+    token = ShimToken("iqn.host", Address("192.0.2.1", 3260), site.target, ())
+    host = replace(make_host(site), shim=HostShim(token.encode(), "berlin"))
+
+    fakes = f'iscsiadm() {{ for portal in {reached}; do echo "tcp: [1] $portal {site.target}"; done; }}'
+    result = run_sh(replace_steps(host, f"{fakes}; step=a; earlier_logins=; each_site check_site"))
+    assert bool(result.returncode) == bool(error) and error in result.stderr
+
+
+OWN_ENTRY = 'multipaths {\n\tmultipath {\n\t\twwid "%s"\n\t\tno_path_retry "queue"\n\t}\n}\n'
+
+
+@pytest.mark.parametrize(
+    ("override", "entries", "is_accepted"),
+    [
+        ('no_path_retry "fail"', "", False),
+        ("no_path_retry 16", "", False),
+        ("no_path_retry 16", OWN_ENTRY % "3other", False),
+        ("no_path_retry 16", OWN_ENTRY % "3a", True),
+        ('no_path_retry "queue"', "", True),
+        ('user_friendly_names "yes"', "", True),
+    ],
+)
+def test_override_that_ends_the_queueing_is_refused(tmp_path, override, entries, is_accepted):
+    settings = tmp_path / "settings"
+    settings.write_text(f'defaults {{\n\tno_path_retry "fail"\n}}\noverrides {{\n\t{override}\n}}\n{entries}')
+    steps = f"multipath() {{ cat {settings}; }}; step=check; each_volume check_queueing"
+    result = run_sh(replace_steps(make_host(BERLIN), steps))
+    assert (result.returncode, "section overrides" in result.stderr) == ((0, False) if is_accepted else (1, True))
