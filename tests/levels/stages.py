@@ -29,7 +29,7 @@ CI = (
     # The README's two commands, scripts/demo and scripts/test, as an ordinary user on a machine that has only Python.
     Stage("readme", "scripts/verify debian", after=("install",)),
     Stage("pages", "scripts/check-workflows && scripts/check-shell && scripts/docs", after=("install",)),
-    # Each set of packages that a test or a page gives to linux_host. A download would exceed the tests' time limits.
+    # The packages of CI's guests. A download would exceed the time limits of their tests.
     Stage("guest", f"{_FETCH_GUEST} --cluster && {_FETCH_GUEST} --package fence-agents-mpath", after=("install",)),
     _CLUSTER,
     # The other stages use the Python of .python-version.
@@ -47,10 +47,10 @@ RELEASE = (
     replace(
         _CLUSTER,
         command=f"{_GUEST_TESTS} --suite failover --suite clusters --numprocesses 2 --dist loadfile",
-        after=("guest", "readme", "newest", "hosts", "upgrade"),
+        after=("guest", "readme", "newest", "hosts", "upgrade", "seeds"),
     ),
     # Without KVM, each of these tests needs both cores to emulate its hosts.
-    Stage("alua", f"{_GUEST_TESTS} --suite alua", after=("package", "campaigns", "seeds")),
+    Stage("alua", f"{_GUEST_TESTS} --suite alua", after=("package", "campaigns")),
     Stage("hosts", f"{_BIN}/python scripts/bindings ceph && {_GUEST_TESTS} --suite hosts", after=("pages", "guest")),
     Stage("upgrade", f"{_SYSTEM_TESTS} --suite upgrade --fork-server", after=("readme",)),
     # The stage "system" needs both cores, so the others run before or after it.

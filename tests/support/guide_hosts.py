@@ -51,6 +51,11 @@ def write_file(host: LinuxHost, path: str, text: str) -> None:
     host.run(["install", "-D", "--mode=644", "/dev/stdin", path], input=text)
 
 
+def get_guide_address(host: LinuxHost) -> str:
+    """Return the address that the manual gives to a machine."""
+    return ADDRESSES.get(host.name) or host.address.replace("10.0.2.", "192.0.2.")
+
+
 class GuideHosts:
     """Machines by name, and a reader who replaces each placeholder with the value that an array has printed last."""
 
@@ -71,7 +76,7 @@ class GuideHosts:
 
     def _install(self, name: str) -> LinuxHost:
         host = self[name]
-        address = ADDRESSES.get(name) or host.address.replace("10.0.2.", "192.0.2.")
+        address = get_guide_address(host)
         host.run(_INSTALL, env={"ADDRESS": address, "INITIATOR": IQN_PREFIX + name})
         if name == "witness":
             self.start_witness(address)

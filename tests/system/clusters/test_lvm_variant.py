@@ -8,7 +8,7 @@ import pytest
 from target.testing.linux.fetch import CLUSTER_PACKAGES
 from tests.support.clusters.machines import SERVER_PACKAGES, Machines
 from tests.support.clusters.service import poll, read_journal, wait_until_healthy, wait_until_stopped
-from tests.support.guide_hosts import run_as_typed, write_file
+from tests.support.guide_hosts import get_guide_address, run_as_typed, write_file
 from tests.support.page_commands import list_commands
 from tests.support.pages import find_section
 
@@ -106,7 +106,7 @@ def test_postgresql_on_xfs_fails_over_if_the_owner_loses_its_own_paths(machines)
     began = time.time()
     with machines.service.surviving(restarts=1) as (owner, standby):
         query(owner, "CREATE TABLE orders AS SELECT generate_series(1, 1000)")
-        session = f"iscsiadm -m node -p {owner.address}:3260"
+        session = f"iscsiadm -m node -p {get_guide_address(owner)}:3260"
         owner.run(f"{session} --logout")
         machines.service.keep_writing(standby)
         owner.run(f"{session} --login")

@@ -4,12 +4,13 @@ import pytest
 
 from tests.support.clusters.machines import Machines
 from tests.support.clusters.service import LONG_FAULT_SECONDS, MAX_FREEZE_PAUSE_SECONDS, MAX_PAUSE_SECONDS
+from tests.support.guide_hosts import get_guide_address
 
 pytestmark = [pytest.mark.system, pytest.mark.suite("clusters")]
 
 
 def get_second_address(node):
-    return node.address.replace("192.0.2.", "198.51.100.")
+    return get_guide_address(node).replace("192.0.2.", "198.51.100.")
 
 
 @pytest.fixture
@@ -20,7 +21,8 @@ def set_up_machines():
         machines.set_up_sites()
         for node in machines.nodes:
             node.run(f"ip address add {get_second_address(node)}/24 dev vec0")
-            node.site.pairvol("site", "set", "--portal", f"{node.address}:3260", f"{get_second_address(node)}:3260")
+            portals = f"{get_guide_address(node)}:3260", f"{get_second_address(node)}:3260"
+            node.site.pairvol("site", "set", "--portal", *portals)
         machines.follow("Set up the storage")
         machines.set_up_cluster()
         return machines
