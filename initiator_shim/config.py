@@ -50,7 +50,7 @@ class ShimConfig:
     """The address from which the shim relays hosts to an array on loopback, so that its rules can tell them from the
     users of its own machine."""
     is_quorum_only: bool = False
-    """True if the relayed sessions show only the active/passive quorum disks. The host logs in directly for others."""
+    """True if the relayed sessions show only the quorum disks. The host logs in directly for its other volumes."""
 
     @classmethod
     def from_token(cls, token: ShimToken, listen: Address = DEFAULT_LISTEN) -> ShimConfig:

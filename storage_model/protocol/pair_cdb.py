@@ -45,7 +45,7 @@ SHIM_LOGIN_KEY = "X-org.pairvol.Shim"
 SHARED_SHIM = "shared"
 """The value of ``SHIM_LOGIN_KEY`` from a shim without a token, which belongs to no particular host."""
 QUORUM_ONLY_LOGIN_KEY = "X-org.pairvol.QuorumOnly"
-"""The declarative login key with which a shim limits a relayed session to the active/passive quorum disks."""
+"""The declarative login key with which a shim limits a relayed session to the quorum disks."""
 USER_LOGIN_KEY = "X-org.pairvol.User"
 """The declarative login key of a shim without a token for a client other than root and the shim's own user.
 

@@ -179,9 +179,7 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True, dict=True):
 
     @property
     def quorum_luns(self) -> frozenset[int]:
-        """The LUNs of the active/passive quorum disks, which hosts must reserve through a shim."""
-        passive = {pair.volume for pair in self.pairs if not pair.is_active_active}
-        return frozenset(volume.lun for volume in self.volumes if volume.quorum and volume.name in passive)
+        return frozenset(volume.lun for volume in self.volumes if volume.quorum)
 
     @property
     def site_name(self) -> str:

@@ -91,7 +91,6 @@ class AccessControl:
         self.open_luns: frozenset[int] | None = None
         """The LUNs that others than the owners may use if there are no rules. None stands for all."""
         self.quorum_luns: frozenset[int] = frozenset()
-        """The LUNs of the active/passive quorum disks."""
         self.discovery = ALLOW_ALL
         self.challenges = Challenges(random_bytes or _no_random_source)
 

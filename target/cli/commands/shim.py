@@ -92,7 +92,7 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--quorum-only",
         action="store_true",
-        help="relay only the active/passive quorum disks; the host logs in to the array directly for its other volumes",
+        help="relay only the quorum disks; the host logs in to the array directly for its other volumes",
     )
 
     add_chap_arguments(parser.add_argument_group("CHAP without a token"))

@@ -114,14 +114,14 @@ async def inspect_site(context: Context, request: _HostRequest) -> _SiteFacts:
         )
 
     known = (volume for volume in config.volumes if volume.lun in units)
-    quorum_luns = config.quorum_luns
+    passive = {pair.volume for pair in config.pairs if not pair.is_active_active}
     confirmed = {pair.volume for pair in config.pairs if pair.needs_arbiter and not pair.uses_read_lease}
     volumes = tuple(
         HostVolume(
             volume.name,
             volume.lun,
             units[volume.lun].identity.linux_wwid,
-            needs_shim=volume.lun in quorum_luns,
+            needs_shim=volume.quorum and volume.name in passive,
             is_migrated=units[volume.lun].identity.serial.startswith(MIGRATED_PREFIX),
             needs_reattach=context.array.server.attachments.is_stale(request.name, units[volume.lun]),
             has_confirmed_reads=volume.name in confirmed,

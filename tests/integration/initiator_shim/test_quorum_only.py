@@ -31,20 +31,22 @@ async def write(session):
     return await send(session, write_cdb(0), bytes(BLOCK), DATA_LUN)
 
 
-async def test_relayed_session_follows_the_hosts_active_passive_quorum_disks(lab):
+async def test_relayed_session_follows_the_hosts_quorum_disks(lab):
     await lab.run("volume add second 16M --quorum --active-passive")
-    await lab.run("volume add shared 16M --quorum --active-active")
-    host = await lab.add_host("node1", "berlin", "--group quorum --volume shared", "--quorum-only")
+    host = await lab.add_host("node1", "berlin", "--group quorum", "--quorum-only")
     relayed = await host.log_in()
+    direct = await host.log_in(lab.sites.berlin)
     assert await list_luns(relayed) == [QUORUM_LUN]
-    assert await list_luns(await host.log_in(lab.sites.berlin)) == [QUORUM_LUN, DATA_LUN, 3]
 
     await lab.run("host set node1 --volume second")
     await lab.run("volume add logs 1M --group quorum")
+    await lab.run("volume add third 16M --quorum --active-passive")
     assert await list_luns(relayed) == [QUORUM_LUN, 2]
+    assert await list_luns(direct) == [QUORUM_LUN, DATA_LUN, 2, 3]
 
     await lab.run("volume set second --active-active --force")
-    assert await list_luns(relayed) == [QUORUM_LUN]
+    assert await list_luns(relayed) == [QUORUM_LUN, 2]
+    assert await send(relayed, RESERVE_6, lun=2) == GOOD
 
 
 async def test_shim_without_the_option_relays_every_volume(lab):
