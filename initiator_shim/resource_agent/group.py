@@ -4,10 +4,11 @@ import json
 import struct
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 
 from initiator_shim.resource_agent import linux
-from initiator_shim.resource_agent.linux import MultipathMap
-from initiator_shim.resource_agent.ownership import DiskError, DiskPath, NoSession, read_pair_status
+from initiator_shim.resource_agent.linux import LinuxDisk, MultipathMap
+from initiator_shim.resource_agent.ownership import DiskError, DiskPath, NoSession, check_present, read_pair_status
 
 NOT_ATTACHED = "this node has no multipath map of it at its own site; repeat the node's setup from pairvol host add"
 
@@ -76,11 +77,19 @@ def wait_for_session(shim: str, quorum_lun: int) -> None:
     deadline = time.monotonic() + _LOGIN_SECONDS
     while luns:
         disks = linux.list_own_disks(shim, quorum_lun)
-        if any(lun in disks and disks[lun].is_in_map and disks[lun].is_online for lun in luns.values()):
+        if any(_is_working(disks[lun]) for lun in luns.values() if lun in disks):
             return
         if time.monotonic() >= deadline:
             raise DiskError(f"{min(luns)}: {NOT_ATTACHED}")
         time.sleep(_POLL_SECONDS)
+
+
+def _is_working(disk: LinuxDisk) -> bool:
+    with suppress(DiskError):
+        if disk.is_in_map and disk.is_online:
+            check_present(disk)
+            return True
+    return False
 
 
 def check_closed(maps: Iterable[MultipathMap | None]) -> None:

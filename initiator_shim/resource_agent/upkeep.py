@@ -81,7 +81,7 @@ class Upkeep:
         return bool(volumes) and all(volume.can_write(at_own_site=at_own_site) for volume in volumes)
 
     def check_session(self) -> None:
-        """Raise DiskError if no volume has a path to this site's array. Sends no command. Thread-safe."""
+        """Raise DiskError if no volume has a path to this site's array. Thread-safe."""
         problem = None
         for volume in self.list_attached():
             try:

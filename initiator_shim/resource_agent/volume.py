@@ -32,9 +32,12 @@ class Volume:
         return DataVolume(self.name, self._find_own_disk())
 
     def check_own_path(self) -> None:
-        """Raise DiskError unless the map has an own path that is online."""
-        if not self._find_own_disk().is_online:
+        """Raise DiskError unless the map has an own path that works. Only a path that has failed costs a command."""
+        disk = self._find_own_disk()
+        if not disk.is_online:
             raise DiskError(f"{self.name} has no iSCSI session with this site's array; see iscsiadm -m session -P 1")
+        if disk in self.map.list_paths(is_usable=False):
+            ownership.check_present(disk)
 
     def acquire(self) -> None:
         """Make the volume writable after a win, without multipathd."""

@@ -48,7 +48,10 @@ def _get_lun(device: Path) -> int:
 
 
 class FakeKernel:
-    """The state of one node. Tests change its attributes, and the agents' module ``linux`` calls its methods."""
+    """The state of one node. Tests change its attributes, and the agents' module ``linux`` calls its methods.
+
+    If ``own_site`` is the host's shim, that relays the data too.
+    """
 
     def __init__(self, host: QuorumHost, own_site: Program, other_site: Program, cleanup: ExitStack) -> None:
         self.parameters = "group=quorum"
@@ -72,6 +75,7 @@ class FakeKernel:
         self.directory = Path(cleanup.enter_context(TemporaryDirectory()))
         self._host = host
         self._own_site = own_site
+        self._is_relayed = own_site is host.shim
         self._other_site = other_site
         self._cleanup = cleanup
         self._sessions: dict[LinuxDisk, Device] = {}
@@ -143,16 +147,17 @@ class FakeKernel:
     # sysfs and /dev
 
     def list_relayed(self, shim: str) -> dict[int, LinuxDisk]:
-        return {QUORUM_LUN: QUORUM}
+        return (self._luns if self._is_relayed else {}) | {QUORUM_LUN: QUORUM}
 
-    def list_luns(self, shim: str, quorum_lun: int) -> dict[int, LinuxDisk]:
+    def list_own_disks(self, shim: str, quorum_lun: int) -> dict[int, LinuxDisk]:
         return dict(self._luns)
 
     def port(self, disk: LinuxDisk) -> bool:
         return self.session(disk) == "far"
 
     def session(self, disk: LinuxDisk) -> str:
-        return disk.path.name.partition("-")[0]
+        name = disk.path.name.partition("-")[0]
+        return "shim" if self._is_relayed and name == "near" else name
 
     def is_online(self, disk: LinuxDisk) -> bool:
         return disk not in self.offline

@@ -61,7 +61,7 @@ class Cluster:
 
     async def boot(self, name: str, other_site: str) -> FakeKernel:
         host = await self.lab.start_shim(self._tokens[name])
-        return await self._cleanup.enter_async_context(running_kernel(host, self._sites[other_site]))
+        return await self._cleanup.enter_async_context(running_kernel(host, host.shim, self._sites[other_site]))
 
 
 @pytest.fixture
@@ -106,7 +106,7 @@ async def test_win_at_a_site_that_returns_alone_fences_beyond_its_release(cluste
     other = await cluster.lab.add_host("node3", "berlin", "--group quorum")
 
     assert [await owner.run(action) for action in ("start", "stop")] == [OK, OK], owner.exit_reason
-    async with running_kernel(other, cluster.lab.sites.berlin) as loser:
+    async with running_kernel(other, other.shim, cluster.lab.sites.berlin) as loser:
         check_writer(owner, loser)
 
 
