@@ -101,7 +101,7 @@ def test_service_with_read_leases_fails_over(machines):
 @pytest.mark.covers("Tolerate longer pauses")
 def test_longer_token_tolerates_a_paused_owner(machines):
     with machines.service.surviving(restarts=0) as (owner, _):
-        machines.follow("Tolerate longer pauses", as_node1=owner)
+        machines.follow("Tolerate longer pauses")
         owner.freeze()
         time.sleep(TOLERATED_PAUSE_SECONDS)
         owner.thaw()
@@ -109,5 +109,5 @@ def test_longer_token_tolerates_a_paused_owner(machines):
 
     for node in machines.nodes:
         node.run("sed -i '/^token: /d' /etc/corosync/corosync.conf")
-        node.run("iscsiadm -m node -p 127.0.0.1:3261 -o update -n 'node.conn[0].timeo.noop_out_timeout' -v 5")
+        node.run("iscsiadm -m node -o update -n 'node.conn[0].timeo.noop_out_timeout' -v 5")
     owner.run("corosync-cfgtool -R")
