@@ -57,6 +57,7 @@ async def node(root, tmp_path_factory):
 
         setup = await lab.run(f"host add {HOST} --volume quorum --near berlin")
         (start_shim,) = re.findall(r"^echo .* pairvol shim .*", setup, re.MULTILINE)
+        start_shim = start_shim.replace(" --quorum-only", "")  # which 0.7.0 lacks
         machine.run(f"{start_shim} --listen 127.0.0.1:{free_port()}")
         yield machine
 
