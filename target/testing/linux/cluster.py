@@ -254,8 +254,6 @@ class LinuxCluster:
             node.run("cat >/etc/corosync/corosync.conf", input=corosync_conf)
         with _step(f"start Corosync and open-iscsi on {node.name}"):
             _enable_units(node, "corosync", "iscsid", "open-iscsi")
-        if self._has_quorum_disk:
-            _start_pacemaker(node)
 
     def _set_up(self, services: Mapping[LinuxHost, Future[None]], files: str | None) -> None:
         """Attach each node's disks as soon as its ``services`` have started, and then start the resources."""
@@ -270,15 +268,27 @@ class LinuxCluster:
                 with _step("create the file system"):
                     node.run(["mkfs.ext4", "-q", DATA_DEVICE])
 
+        def join(node: LinuxHost) -> None:
+            for each in services.values():
+                each.result()
+            with _step(f"form Corosync's membership on {node.name}"):
+                node.wait_until(self._are_members)
+
+            # A change of the membership would delay Pacemaker's attribute manager. The controller of Pacemaker 3.0.0
+            # shuts its node's cluster software down if it is ready first.
+            if self._has_quorum_disk:
+                _start_pacemaker(node)
+
+        joins = self._submit(join)
         self._for_each_node(set_up_node)
+        for each in joins.values():
+            each.result()
+
         if self._has_quorum_disk:
             self._wait_for_first_election()
             with _step("load Pacemaker's configuration"):
                 self._nodes[0].run("cibadmin --modify --scope configuration --xml-pipe", input=format_resources(files))
             _wait_for_resources(self._nodes[0], _SETUP_SECONDS)
-        else:
-            with _step("form Corosync's membership"):
-                self._for_each_node(lambda node: node.wait_until(self._are_members))
         self._wait_for_sites(RUN_SECONDS)
 
     def _wait_for_first_election(self) -> None:
