@@ -103,9 +103,10 @@ def test_shim_tries_the_address_in_its_token_and_then_each_portal(in_token: str,
     token = ShimToken("iqn.host", Address(in_token, 3260), site.target, ())
     host = replace(make_host(site), shim=HostShim(token.encode(), "berlin"))
 
-    fakes = "systemctl() { false; }; pairvol() { false; }"
-    messages = run_sh(replace_steps(host, f"{fakes}; start_shim")).stderr
+    fakes = "systemctl() { false; }; pairvol() { echo $usage; false; }; step=start"
+    messages = run_sh(replace_steps(host, f"{fakes}; usage=--quorum-only; start_shim")).stderr
     assert re.findall(r"skipping the portal (\S+) for the shim", messages) == tried
+    assert "is older than on the array" in run_sh(replace_steps(host, f"{fakes}; usage=; start_shim")).stderr
 
 
 def test_two_disks_with_one_name_get_their_sites_as_suffixes() -> None:
