@@ -35,7 +35,9 @@ def make_members(methods: str, properties: str) -> dict[str, Any]:
 
 if __name__ == "__main__":
     functions = make_members("_run _run_in_background _list_holders _read_size _read_mapping_name list_own_disks", "")
-    disk_members = make_members("execute reset find_map list_paths _rescan", "session port is_online is_in_map")
+    disk_members = make_members(
+        "execute reset limit_recovery find_map list_paths _rescan", "session port is_online is_in_map"
+    )
     with (
         patch.multiple(linux, list_disks=remote("list_relayed"), create=True, **functions),
         patch.multiple(device_mapper, **make_members("read_open_count send_message", "")),

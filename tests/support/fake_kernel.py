@@ -159,6 +159,9 @@ class FakeKernel:
         name = disk.path.name.partition("-")[0]
         return "shim" if self._is_relayed and name == "near" else name
 
+    def limit_recovery(self, disk: LinuxDisk) -> None:
+        """Do nothing, because a command on a lost session fails at once here."""
+
     def is_online(self, disk: LinuxDisk) -> bool:
         return disk not in self.offline
 

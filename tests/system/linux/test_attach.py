@@ -341,6 +341,7 @@ def test_script_sets_up_moves_and_removes_a_shim(sites: GuideHosts, node: LinuxH
     reboot(node)
     node.wait_until("[ -e /dev/pairvol/quorum ] && [ $(iscsiadm -m session | wc -l) = 3 ]")
     assert list_portals(node) == ["127.0.0.1:3261,2", *PORTALS]
+    node.wait_until("[ $(cat /sys/class/iscsi_session/*/recovery_tmo | grep -cx 5) = 3 ]")
 
     node.run(f"{SYSTEMCTL} enable open-iscsi")
     set_up(sites, "--read-only")
