@@ -301,8 +301,9 @@ def test_later_check_ignores_open_disks_but_notices_a_standby_that_has_won(chang
     assert ("second, but the volumes are in use" in result.stderr) == bool(status)
 
 
-@pytest.mark.parametrize(("open_seconds", "status"), [(2, 0), (3600, 1)])
+@pytest.mark.parametrize(("open_seconds", "status"), [(2, 0), (40, 0), (3600, 1)])
 def test_disk_that_udev_keeps_open_briefly_is_not_in_use(open_seconds: int, status: int) -> None:
+    """Each wait for udev counts as 30 s, so the second case is a disk that udev opens after the first wait."""
     fakes = (
         "step=test; now=0; iscsiadm() { false; }; list_sessions() { echo 1; }; list_names() { echo sda; }; "
         "udevadm() { now=$((now + ${2#--timeout=})); }; "
