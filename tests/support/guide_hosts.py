@@ -105,7 +105,8 @@ class GuideHosts:
             machine, text = setup[1], "sh"
             status = _HOST_REJECTED if "host reattach" in "".join(command.shown) else status
 
-        result = run_as_typed(self[machine], text, input=script, check=False)
+        typed = f"set +e; {text}" if text.endswith("echo $?") else text  # such a line shows a failure's status
+        result = run_as_typed(self[machine], typed, input=script, check=False)
         command.check(result.returncode - status, result.stdout)
         if text.startswith("pairvol "):
             self.values |= {
