@@ -40,6 +40,14 @@ def module_stack():
 
 
 @pytest.fixture
+def without_shared_machines(module_stack):
+    """End the file's machines for a test that builds its own, because an idle cluster needs processor time too."""
+    stack, built = module_stack
+    built.clear()
+    stack.close()
+
+
+@pytest.fixture
 def machines(set_up_machines, module_stack, pairvol_report, request, tmp_path_factory, record_property):
     """The result of the file's fixture ``set_up_machines``. The test after a failed one gets new machines."""
     stack, built = module_stack

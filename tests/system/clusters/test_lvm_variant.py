@@ -131,6 +131,7 @@ def test_standby_starts_after_a_restore(machines):
 @pytest.mark.covers(
     "Add a volume to the cluster", "Grow a volume of the cluster", "Add a second service", "New volumes"
 )
+@pytest.mark.usefixtures("without_shared_machines")
 def test_standby_starts_after_ordinary_work(linux_network, tmp_path):
     """This does everything that has once broken the next failover. It cannot be undone, so it has its own cluster."""
     machines = set_up_lvm(linux_network, tmp_path)
