@@ -2,6 +2,7 @@
 
 import contextlib
 import struct
+from functools import cached_property
 
 from initiator_shim.resource_agent import journal, ownership, stale_reservation
 from initiator_shim.resource_agent.linux import LinuxDisk, MultipathMap
@@ -69,9 +70,10 @@ class Volume:
 
     def recover_own_path(self) -> None:
         """If the kernel has failed all own paths, reinstate one that leads to a working primary."""
-        if any(map(self._is_own, self.map.list_paths(is_usable=True))):
+        failed = self.map.list_paths(is_usable=False)
+        if not failed or any(map(self._is_own, self.map.list_paths(is_usable=True))):
             return
-        for disk in self.map.list_paths(is_usable=False):
+        for disk in failed:
             if disk.is_online and self._is_own(disk) and ownership.is_serving(disk):
                 self.map.set_usable(disk, is_usable=True)
                 return
@@ -145,8 +147,12 @@ class Volume:
         last_block, block_bytes = _CAPACITY.unpack(capacity)
         return last_block + 1, block_bytes
 
+    @cached_property
+    def _own_port(self) -> tuple[str, str]:
+        return self._quorum.port
+
     def _is_own(self, disk: LinuxDisk) -> bool:
-        return disk.port == self._quorum.port
+        return disk.port == self._own_port
 
     def _list_paths(self, *, are_own: bool) -> list[LinuxDisk]:
         """Return the map's own paths, or its others."""
