@@ -330,10 +330,10 @@ def test_script_sets_up_moves_and_removes_a_shim(sites: GuideHosts, node: LinuxH
     assert sites.run("node1", show_state) == state
     set_up(sites)
 
-    # A restart of iscsid leaves the sessions reconnecting with the old secret.
+    # A restart of iscsid leaves one session reconnecting with the old secret, and the others waiting for their turn.
     sites.run("berlin", f"pairvol host set {HOST} --new-secret --force")
     node.run("systemctl restart iscsid")
-    node.wait_until("! grep -qx LOGGED_IN /sys/class/iscsi_session/*/state")
+    node.wait_until("grep -qvx LOGGED_IN /sys/class/iscsi_session/*/state")
     set_up(sites)
     node.wait_until("[ $(multipath -ll | grep -cE 'active (ready|ghost)') = 2 ]")
     node.run("[ $(grep -rh reopen_max /etc/iscsi/nodes /var/lib/iscsi/nodes | grep -cv '= 0') = 0 ]")

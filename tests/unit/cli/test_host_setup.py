@@ -206,6 +206,7 @@ iscsiadm() {
     case "$*" in
         '-m session') cat "$SESSIONS"/*/line ;;
         '-m node') ls "$records" | sed 's/$/ iqn.first/' ;;
+        *--logout) return 2 ;;
         *-o\ delete) rm "$records/$6" ;;
         *$LOGIN_RETRIES*) for value; do :; done; echo "$value" >"$records/$6" ;;
         *--login) case " $reachable " in *" $6 "*) add_session "$6" LOGGED_IN ;; *) return 8 ;; esac ;;
@@ -274,22 +275,24 @@ def test_only_a_portal_that_answers_may_delay_the_boot(
 
 
 @pytest.mark.parametrize(
-    ("sessions", "message"),
-    [
-        (f"add_session {FIRST} FAILED", "restarting iscsid"),
-        (f"add_session {FIRST} FAILED; add_session {SECOND} LOGGED_IN", "restarting iscsid"),
-        (f"add_session {FIRST} LOGGED_IN", "cannot log out of 1:1,1; see iscsiadm"),
-        (f"add_session {FIRST} FAILED; add_session {FORMER} LOGGED_IN iqn.other", "would disturb other targets"),
-    ],
+    ("other_session", "message"),
+    [(":", "restarting iscsid"), (f"add_session {FORMER} LOGGED_IN iqn.other", "would disturb other targets")],
 )
-def test_iscsid_is_restarted_only_for_a_dead_session_and_without_other_targets(
-    tmp_path: Path, sessions: str, message: str
-) -> None:
-    fakes = "systemctl() { rm -r sessions/session1; touch restarted; }"
-    steps = f"{sessions}; abandon_session iqn.first {FIRST} 1"
-    status, messages, _ = run_with_records(tmp_path, {FIRST: 5}, f"{fakes}; {steps}")
+def test_one_restart_of_iscsid_ends_all_stuck_sessions_unless_it_has_other_targets(tmp_path, other_session, message):
+    """iscsid has not yet begun to recover the second session, and knows nothing of it."""
+    fakes = f"""{BOTH}; require_no_service() {{ :; }}; has_current_accounts() {{ false; }}
+        systemctl() {{ cat limited >>restarts; rm -r sessions/*; }}
+        limit_reconnection() {{ echo $2 >>limited; }}"""
+    sessions = f"add_session {FIRST} FAILED; add_session {SECOND} LOGGED_IN; {other_session}"
+    steps = f"{fakes}; {sessions}; each_login renew_login; abandon_sessions"
+    status, messages, _ = run_with_records(tmp_path, {FIRST: 5, SECOND: 5}, steps)
+
     assert message in messages
-    assert (status == 0) == (tmp_path / "restarted").exists() == (message == "restarting iscsid")
+    if message == "restarting iscsid":
+        assert status == 0 and sorted((tmp_path / "restarts").read_text().split()) == [FIRST, SECOND]
+        assert [state.read_text() for state in tmp_path.glob("sessions/*/state")] == ["LOGGED_IN\n"] * 2
+    else:
+        assert status and not (tmp_path / "restarts").exists()
 
 
 @pytest.mark.parametrize(("change", "status"), [("is_service_running", 0), ("is_agent_running", 1)])
