@@ -233,7 +233,9 @@ def _check_secret(node: _Node) -> Iterator[_Obstacle]:
 def _check_shim(cluster: _Cluster, node: _Node) -> Iterator[_Obstacle]:
     if node.host.needs_shim and not node.host.is_shim_connected:
         is_finding = cluster.is_running or node.has_session
-        yield _describe_setup(node, f"its shim is not connected to {node.site}", is_finding=is_finding)
+        obstacle = _describe_setup(node, f"its shim is not connected to {node.site}", is_finding=is_finding)
+        start = Fix(f"If the shim has stopped, run on {shorten_name(node.host.name)}", "systemctl start pairvol-shim")
+        yield replace(obstacle, fixes=(start, *obstacle.fixes))
 
 
 def _check_login(cluster: _Cluster, node: _Node) -> Iterator[_Obstacle]:
@@ -388,6 +390,8 @@ def _report(cluster: _Cluster, obstacle: _Obstacle, nodes: Sequence[_Node]) -> F
         effect = f"no node at {obstacle.site} can take over" if obstacle.site else "no node can take over"
     elif any(node.is_served_remotely for node in nodes):
         effect = f"{names} cannot win the quorum disk back"
+    elif any(node.is_owner for node in nodes) and obstacle.kind is Kind.SHIM_MISSING:
+        effect = f"{names} cannot defend the quorum disk"
     elif any(node.is_owner for node in nodes):
         effect = f"{names} cannot run the service"
     else:

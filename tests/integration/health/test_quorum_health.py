@@ -106,6 +106,7 @@ async def test_standby_is_reported_until_it_could_take_over_or_the_cluster_stops
 
     owner = await start_owner(cluster)
     await until_health(cluster, "berlin", f"^{NODE2_AT_RISK}: its shim is not connected to paris")
+    await until_health(cluster, "berlin", "run on node2: systemctl start pairvol-shim")
     assert host.token in await follow_setup(cluster, "berlin", "node2")
     await host.shim.start()
     await until_health(cluster, "berlin", f"^{NODE2_AT_RISK}: it is not logged in")

@@ -121,7 +121,7 @@ def test_owner_without_its_shim_continues_until_the_standby_challenges_it(servic
             service.keep_writing(owner, LONG_FAULT_SECONDS)
             assert max(service.measure_since(began).outage_seconds, default=0) <= UNPAUSED_SECONDS
             assert "cannot renew the quorum disk" in read_journal(owner, began), "the renewal still waits"
-            assert "its shim is not connected" in owner.site.pairvol("health", check=False).stdout
+            assert "cannot defend the quorum disk" in owner.site.pairvol("health", check=False).stdout
 
             with heartbeat_cut(owner, standby):
                 service.keep_writing(standby)
