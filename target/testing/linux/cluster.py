@@ -146,7 +146,7 @@ class LinuxCluster:
         for node in self._nodes:
             if node.initiator_name == name:
                 return node
-        raise UserError("no node owns the quorum disk", fix="start the resource quorum, or call repair()")
+        raise UserError("no node owns the quorum disk", fix="after a fault, call repair(), which waits for one")
 
     @property
     def standby(self) -> LinuxHost:
