@@ -1,7 +1,7 @@
 """LUN masking: the logical units that an I_T nexus may see, its permissions and the site of its host."""
 
 from collections.abc import Collection, Container, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Any
 
@@ -46,11 +46,11 @@ class LunMask:
     """False if the initiator's name, which anybody can claim, must not give it the snapshots exported to that name."""
     session_luns: frozenset[int] | None = None
     """The only LUNs that this session shows, if its host uses other sessions for the rest of its ``luns``."""
+    visible_luns: frozenset[int] | None = field(init=False, repr=False, compare=False)
+    """The LUNs that the session shows, or None for all. It is no property, because the fast path reads it."""
 
-    @property
-    def visible_luns(self) -> frozenset[int] | None:
-        """The LUNs that the session shows, or None for all."""
-        return self.luns if self.session_luns is None else self.session_luns
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "visible_luns", self.luns if self.session_luns is None else self.session_luns)
 
     def limit_session(self, luns: frozenset[int]) -> LunMask:
         """Return the mask of a session that shows only those ``luns`` which the host may use."""
