@@ -275,16 +275,21 @@ def test_only_a_portal_that_answers_may_delay_the_boot(
 
 
 @pytest.mark.parametrize(
-    ("other_session", "message"),
-    [(":", "restarting iscsid"), (f"add_session {FORMER} LOGGED_IN iqn.other", "would disturb other targets")],
+    ("meanwhile", "message"),
+    [
+        (":", "restarting iscsid"),
+        (f"add_session {FORMER} LOGGED_IN iqn.other", "would disturb other targets"),
+        ("is_agent_running() { :; }", "iscsid must restart, but the volumes are in use"),
+    ],
 )
-def test_one_restart_of_iscsid_ends_all_stuck_sessions_unless_it_has_other_targets(tmp_path, other_session, message):
+def test_one_restart_of_iscsid_ends_all_stuck_sessions_unless_it_would_disturb(tmp_path, meanwhile, message):
     """iscsid has not yet begun to recover the second session, and knows nothing of it."""
-    fakes = f"""{BOTH}; require_no_service() {{ :; }}; has_current_accounts() {{ false; }}
+    fakes = f"""{BOTH}; shim_token=token; was_idle=true; is_agent_running() {{ false; }}
+        has_current_accounts() {{ false; }}
         systemctl() {{ cat limited >>restarts; rm -r sessions/*; }}
         limit_reconnection() {{ echo $2 >>limited; }}"""
-    sessions = f"add_session {FIRST} FAILED; add_session {SECOND} LOGGED_IN; {other_session}"
-    steps = f"{fakes}; {sessions}; each_login renew_login; abandon_sessions"
+    sessions = f"add_session {FIRST} FAILED; add_session {SECOND} LOGGED_IN"
+    steps = f"{fakes}; {sessions}; each_login renew_login; {meanwhile}; abandon_sessions"
     status, messages, _ = run_with_records(tmp_path, {FIRST: 5, SECOND: 5}, steps)
 
     assert message in messages
