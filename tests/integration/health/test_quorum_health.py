@@ -97,6 +97,15 @@ async def start_owner(cluster: QuorumSites) -> IscsiSession:
     return session
 
 
+async def test_owner_without_its_shim_cannot_defend_the_disk(cluster: QuorumSites) -> None:
+    host = await cluster.add_host("node1", "berlin", GROUP)
+    await scan(await host.log_in(cluster.sites.berlin))
+    await check_wins(await host.log_in())
+
+    await host.shim.stop()
+    await until_health(cluster, "berlin", "node1 cannot defend the quorum disk: its shim is not connected to berlin")
+
+
 async def test_standby_is_reported_until_it_could_take_over_or_the_cluster_stops(cluster: QuorumSites) -> None:
     host = await cluster.add_host("node2", "paris", GROUP)
     await host.shim.stop()
