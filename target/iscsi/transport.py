@@ -314,9 +314,8 @@ class PortalConnection(asyncio.BufferedProtocol):
             if not self._can_receive():
                 return
             nbytes = self._receive_into(self.get_buffer(-1))
-            if not nbytes:
+            if not nbytes or not (self._receive(connection, nbytes) or connection.is_idle):
                 return
-            self._receive(connection, nbytes)
 
     def _busy_poll(self, connection: Connection) -> None:
         """Busy-poll the socket of the only active initiator while it runs at queue depth 1.
@@ -346,8 +345,7 @@ class PortalConnection(asyncio.BufferedProtocol):
 
     def _can_receive(self) -> bool:
         """Return whether a direct read is allowed: the socket is open, reading is not paused, and no data is unsent."""
-        transport = self._transport
-        return not transport.is_closing() and transport.is_reading() and not self._has_unsent
+        return self._transport.is_reading() and not self._has_unsent
 
     def _receive_into(self, buffer: memoryview) -> int:
         """Read from the socket and return the byte count. Return 0 if no data, or on errors, which asyncio reports."""

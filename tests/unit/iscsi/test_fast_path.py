@@ -7,6 +7,7 @@ import socket
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -21,6 +22,7 @@ from storage_model.standards.iscsi_pdu import (
     TaskManagementRequestPdu,
     TaskManagementResponsePdu,
 )
+from storage_model.standards.iscsi_stream import encode_pdu
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction
 from storage_model.volume import Buffer, Writes
@@ -121,6 +123,26 @@ async def test_eligible_commands_use_the_fast_path(tmp_path: Path, monkeypatch: 
         )
         await host.receive_many(16)
     assert sum(batches) == 16 and max(batches) > 1
+
+
+async def test_write_whose_data_arrives_later_is_admitted_only_then(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    batches = record_batch_sizes(monkeypatch)
+    async with session(tmp_path / "v") as host:
+        admissions = Mock(wraps=host.server.fast_path_unit)
+        monkeypatch.setattr(host.server, "fast_path_unit", admissions)
+        pdu = b"".join(encode_pdu(host.writes(0, bytes(PAGE)), False, False))
+        batches.clear()
+
+        host.writer.write(pdu[:-PAGE])
+        await wait_until(lambda: batches, what="the header")
+        assert not admissions.called
+
+        reserve(host.units[0])
+        host.writer.write(pdu[-PAGE:])
+        assert (await host.receive()).status == ScsiStatus.RESERVATION_CONFLICT
+    assert (tmp_path / "v" / "0").read_bytes() == CONTENT
 
 
 # ---------------------------------------------------------------- stalled disk I/O
