@@ -10,8 +10,7 @@ from target.runtime.loop_handoff import HandoffLoop
 
 def call_blocking[T](loop: HandoffLoop, work: Callable[..., T], *arguments: Any) -> T:
     """Call ``work`` as a monitored blocking call, as a volume does, so that the loop can be handed off."""
-    with loop.handoff.watch_call(object()):
-        return work(*arguments)
+    return loop.handoff.run_watched(lambda: work(*arguments))
 
 
 def run[T](main: Callable[[HandoffLoop], Coroutine[Any, Any, T]]) -> T:

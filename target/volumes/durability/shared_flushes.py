@@ -18,7 +18,6 @@ Five policies decide when and where a flush runs:
 
 from asyncio import Future, create_task
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
 from itertools import chain
 from operator import itemgetter, not_
 from typing import Final, NamedTuple, Protocol
@@ -138,12 +137,14 @@ class SharedFlushes:
 
         async def write_and_flush() -> None:
             nonlocal is_durable
-            with suppress(VolumeError):  # the caller repeats the write, which reports an error that persists
+            try:
                 with self._volume.unflushed.unacknowledged(_list_extents(writes)):
                     if not self._volume.write_now(writes):
                         raise NotStarted("the write would block")
                     await self._flush(can_block=True)  # even if the write has blocked: the caller cannot wait
-                is_durable = True
+            except VolumeError:
+                return  # the caller repeats the write, which reports an error that persists
+            is_durable = True
 
         eager.run(write_and_flush(), self._tasks)  # it suspends only to handle an error
         return is_durable
@@ -196,9 +197,10 @@ class SharedFlushes:
     async def _write_and_flush(self, group: Sequence[Writes]) -> list[_Outcome]:
         volume = self._volume
         outcomes: list[_Outcome] = [None] * len(group)
-        for index, writes in enumerate(group):
-            if writes and not volume.write_now(writes):
-                outcomes[index] = await _apply(writes, volume.write)
+        if not volume.write_now([*chain.from_iterable(group)]):
+            for index, writes in enumerate(group):
+                if writes and not volume.write_now(writes):
+                    outcomes[index] = await _apply(writes, volume.write)
 
         await self._flush(can_block=self._can_block())
         return outcomes

@@ -111,7 +111,7 @@ class InlineIo:
         self._read_since = started = monotonic()
         blockers.add(_READING)
 
-        # This is Handoff.watch_call, inlined for speed.
+        # This is Handoff.run_watched, inlined for speed.
         call = (self, started)
         if (handoff := self.handoff) is not None:
             handoff.blocking_calls.append(call)

@@ -76,7 +76,8 @@ class UncachedReads:
         if len(batch.extents) > 1:
             batch.timer = self._loop.call_later(BATCH_TIMEOUT_SECONDS, self._time_out, batch)
         if len(batch.missing) > 1:
-            self._start_readahead([batch.extents[index] for index in batch.missing])
+            missing = [batch.extents[index] for index in batch.missing]
+            self._handoff.run_watched(partial(self._start_readahead, missing))
         self._wait(batch)
 
     def _collect(self, batch: _Batch) -> bool:
@@ -99,10 +100,10 @@ class UncachedReads:
         """Have the kernel read the extents in the background, except for the first run of adjacent ones.
 
         That run is left to an ordinary read, because only those make the kernel detect a sequential stream. The call
-        can block on file system metadata or a full device queue; another thread then takes over the event loop.
+        can block on file system metadata or a full device queue.
         """
         run_end = extents[0][0]
-        with self._handoff.watch_call(self), suppress(OSError):  # the read reports any error
+        with suppress(OSError):  # the read reports any error
             for offset, length in extents:
                 if offset == run_end:
                     run_end += length

@@ -109,7 +109,7 @@ async def execute(host: RawInitiator, commands: list[ScsiCommandPdu]) -> list[Pd
         pytest.param("a", [_WRITES], {"off": 14, "on": 12}, id="write at the P-VOL"),
         pytest.param("b", [_WRITES], {"off": 22, "on": 18}, id="write at the S-VOL"),
         pytest.param("a", [_READS], {"off": 10, "on": 10}, id="read at the P-VOL"),
-        pytest.param("a", [_WRITES[:1], [_FLUSH]], {"off": 415, "on": 440}, id="write and flush at depth 1"),
+        pytest.param("a", [_WRITES[:1], [_FLUSH]], {"off": 330, "on": 440}, id="write and flush at depth 1"),
     ],
 )
 async def test_operation_stays_within_its_limit(
