@@ -20,6 +20,10 @@ def publishing(address: Address, fixture: object) -> Iterator[None]:
         _fixtures.pop(address, None)
 
 
+def is_published(address: Address) -> bool:
+    return address in _fixtures
+
+
 def list_addresses(fixture: object = None) -> list[Address]:
     """Return the addresses of one fixture, or of all. Any thread may call this."""
     return [address for address, owner in _fixtures.copy().items() if fixture is None or owner is fixture]

@@ -141,6 +141,8 @@ class _Process:
 
     def _follow(self) -> None:
         """Read the output to its end, so that a daemon that the command has left behind gets no SIGPIPE."""
+        # This thread must not preempt the command at each write, or it would send many small chunks.
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
         while outputs := list(self._outputs):
             select.select(outputs, [], [])
             with self._output_lock:

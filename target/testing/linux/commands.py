@@ -61,7 +61,7 @@ class Execution:
         self._given = command if isinstance(command, str) else arguments
         self._host = host
         self._machine = machine
-        self._stdout, self._stderr = bytearray(), bytearray()
+        self._stdout, self._stderr = io.BytesIO(), io.BytesIO()  # unlike a bytearray, they return bytes without a copy
         self._is_too_long = False
         self._is_over = threading.Event()
 
@@ -84,17 +84,18 @@ class Execution:
             raise UserError(f"{subject}: its output exceeds the limit of {MAX_OUTPUT_BYTES >> 20} MiB", fix=fix)
         if not has_ended:
             self._running.ended.wait(_KILL_SECONDS)  # a process that waits for a disk cannot die
-            output = quote_output(bytes(self._stdout), bytes(self._stderr))
+            output = quote_output(self._stdout.getvalue(), self._stderr.getvalue())
             raise TimeoutError(f"{subject}: killed after {timeout:g} s{output}")
         if (status := self._running.status) is None:
             raise self._machine.explain_end()
 
-        hint = advise_packages(status, self._stderr[-_QUOTED_OUTPUT_LENGTH:] + self._stdout[-_QUOTED_OUTPUT_LENGTH:])
-        return subprocess.CompletedProcess(self._given, status, bytes(self._stdout), bytes(self._stderr) + hint)
+        stdout, stderr = self._stdout.getvalue(), self._stderr.getvalue()
+        hint = advise_packages(status, stderr[-_QUOTED_OUTPUT_LENGTH:] + stdout[-_QUOTED_OUTPUT_LENGTH:])
+        return subprocess.CompletedProcess(self._given, status, stdout, stderr + hint)
 
-    def _collect(self, output: bytearray, data: bytes) -> None:
-        if len(self._stdout) + len(self._stderr) + len(data) <= MAX_OUTPUT_BYTES:
-            output += data
+    def _collect(self, output: io.BytesIO, data: bytes) -> None:
+        if self._stdout.tell() + self._stderr.tell() + len(data) <= MAX_OUTPUT_BYTES:
+            output.write(data)
         else:
             self._is_too_long = True
             self._is_over.set()

@@ -181,7 +181,7 @@ class LinuxNetwork:
         return self._exit_stack.enter_context(closing(Switch(self._thread, uplink, self._may_connect)))
 
     def _may_connect(self, name: str, address: Address) -> bool:
-        return address in self._routes[name].list_reachable()
+        return self._routes[name].can_reach(address)
 
 
 def parse_memory(memory: str, kernel: KernelName) -> int:

@@ -12,7 +12,7 @@ from functools import cache
 from storage_model.errors import UserError
 from storage_model.options.address import ISCSI_PORT, Address, is_wildcard_address, parse_address
 from target.emulator.storage_network import SUBNET, get_alias, get_portal
-from target.testing.addresses import list_addresses
+from target.testing.addresses import is_published, list_addresses
 from target.testing.array import IscsiArray, Port
 from target.testing.linux.switch import GATEWAY, MTU
 
@@ -56,6 +56,10 @@ class Routes:
         if address not in self.list_reachable():
             self.allow(address)
         return get_alias(address)
+
+    def can_reach(self, address: Address) -> bool:
+        """Return True if ``address`` is in :meth:`list_reachable`. The usual cases need no list."""
+        return is_published(address) or address in self._allowed or address in self.list_reachable()
 
     def list_reachable(self) -> set[Address]:
         return self._allowed.union(_resolve_all(list_addresses()))

@@ -11,24 +11,27 @@ import asyncio
 import socket
 import struct
 from collections.abc import Callable
-from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
+from ipaddress import IPv4Address
 
 from storage_model.options.address import Address
 from storage_model.process.loop_thread import LoopThread
 from target.emulator.storage_network import HostView, get_portal
 
-MTU = 9000
+MTU = 32000
+"""Two such frames fill slirp's TCP window, and one fits a buffer of 32 KiB in a host's driver."""
 GATEWAY = "10.0.2.2"
 """The address of slirp4netns."""
 _UPLINK = "the uplink"  # no host has a space in its name
-_ARP = b"\x08\x06"
-_IPV4 = 0x0800
-_HEADERS = struct.Struct("!12xH B5xHxB2x4s4s HH")  # Ethernet, IPv4 without options, and the ports of TCP
+_ARP, _IPV4 = 0x0806, 0x0800
+_ETHERNET = struct.Struct("!6s6sH")
+_HEADERS = struct.Struct("!14x B5xHxB2xII HH")  # IPv4 without options, and the ports of TCP
+_TRANSLATED = struct.Struct("!H II HH 12s H")  # from the checksum of IPv4, over the addresses and ports, to that of TCP
 _IPV4_WITHOUT_OPTIONS = 0x45
 _FRAGMENT_BITS = 0x3FFF
-_SENDER, _RECEIVER = (26, 34), (30, 36)  # the offsets of an address and its port
-_IP_CHECKSUM, _TCP_FLAGS, _TCP_CHECKSUM = 24, 47, 50
+_SENDER, _RECEIVER = 0, 1
+_IP_CHECKSUM, _TCP_FLAGS = 24, 47
+_CACHED_ADDRESSES = 256
 _MIN_SEGMENT_BYTES = 54
 _SYN = 0x02
 _QUEUE_BYTES = 4 << 20
@@ -46,6 +49,7 @@ class Switch:
         """The pairs between which all frames vanish: two names of hosts, or a name and an address."""
         self._thread = thread
         self._may_connect = may_connect
+        self._buffer = memoryview(bytearray(2 * MTU))
         self._sockets: dict[str, socket.socket] = {}
         self._names: dict[bytes, str] = {}  # by MAC address
         self._views: dict[str, HostView] = {}
@@ -77,51 +81,64 @@ class Switch:
             end.close()
 
     def _receive(self, source: str, end: socket.socket) -> None:
+        buffer = self._buffer
         for _ in range(_FRAMES_PER_TURN):
             try:
-                frame = end.recv(2 * MTU)
+                length = end.recv_into(buffer)
             except BlockingIOError:
                 return
             except ConnectionError:
-                frame = b""
-            if not frame:  # the host is off
+                length = 0
+            if not length:  # the host is off
                 self._remove(source)
                 return
-            self._forward(source, frame)
+            if length >= _ETHERNET.size:
+                self._forward(source, buffer[:length])
 
-    def _forward(self, source: str, frame: bytes) -> None:
-        self._names[frame[6:12]] = source
-        known = self._names.get(frame[:6])
-        for name, end in self._sockets.items():
-            if name != source and known in (None, name) and (passed := self._pass(source, name, frame)):
-                with suppress(OSError):  # like a real switch, drop the frame if the queue is full
-                    end.send(passed, socket.MSG_NOSIGNAL)
+    def _forward(self, source: str, frame: memoryview) -> None:
+        receiver, sender, kind = _ETHERNET.unpack_from(frame)
+        self._names[sender] = source
+        if (known := self._names.get(receiver)) is not None:
+            self._deliver(source, known, kind, frame)
+            return
+        for name in self._sockets:
+            self._deliver(source, name, kind, memoryview(bytearray(frame)))  # a translation changes the frame
 
-    def _pass(self, source: str, destination: str, frame: bytes) -> bytes | bytearray | None:
-        """Return the frame as ``destination`` gets it, or None if it is dropped."""
-        if frame[12:14] == _ARP:  # even during a cut, or the sender would get EHOSTUNREACH instead of silence
-            return frame
-        if _UPLINK not in (source, destination):
-            return None if frozenset((source, destination)) in self.cuts else frame
+    def _deliver(self, source: str, destination: str, kind: int, frame: memoryview) -> None:
+        if destination == source or (end := self._sockets.get(destination)) is None:
+            return
+        if kind == _ARP:  # even during a cut, or the sender would get EHOSTUNREACH instead of silence
+            is_passed = True
+        elif _UPLINK in (source, destination):
+            is_passed = kind == _IPV4 and self._pass_uplink(source, destination, frame)
+        else:
+            is_passed = frozenset((source, destination)) not in self.cuts
+
+        if is_passed:
+            try:  # noqa: SIM105 - suppress() would cost three calls for each frame
+                end.send(frame, socket.MSG_NOSIGNAL)
+            except OSError:
+                pass  # like a real switch, drop the frame if the queue is full
+
+    def _pass_uplink(self, source: str, destination: str, frame: memoryview) -> bool:
+        """Return True if an IPv4 packet may pass between a host and the uplink, and translate it in place."""
         if len(frame) < _MIN_SEGMENT_BYTES:
-            return None
-
-        kind, version, fragment, protocol, sender, receiver, from_port, to_port = _HEADERS.unpack_from(frame)
-        if (kind, version, protocol) != (_IPV4, _IPV4_WITHOUT_OPTIONS, socket.IPPROTO_TCP) or fragment & _FRAGMENT_BITS:
-            return None
+            return False
+        version, fragment, protocol, sender, receiver, from_port, to_port = _HEADERS.unpack_from(frame)
+        if version != _IPV4_WITHOUT_OPTIONS or protocol != socket.IPPROTO_TCP or fragment & _FRAGMENT_BITS:
+            return False
         if source != _UPLINK:
-            return self._pass_out(source, from_port, Address(socket.inet_ntoa(receiver), to_port), frame)
+            return self._pass_out(source, from_port, _decode_address(receiver, to_port), frame)
 
-        address = Address(socket.inet_ntoa(sender), from_port)
-        if not self._is_open(destination, address):
-            return None
-        alias = self._aliases.get((destination, to_port, address))
-        return frame if alias is None else _translate(frame, _SENDER, alias)
+        address = _decode_address(sender, from_port)
+        if (alias := self._aliases.get((destination, to_port, address))) is not None:
+            _translate(frame, _SENDER, alias)
+        return self._is_open(destination, address)
 
-    def _pass_out(self, host: str, port: int, address: Address, frame: bytes) -> bytes | bytearray | None:
+    def _pass_out(self, host: str, port: int, address: Address, frame: memoryview) -> bool:
         portal = get_portal(address)
         if not self._is_open(host, portal or address):
-            return None
+            return False
 
         if frame[_TCP_FLAGS] & _SYN:
             if portal is None:
@@ -130,23 +147,31 @@ class Switch:
             else:
                 self._aliases[host, port, portal] = address
                 self._views[host].aliased.add(portal)
-        return frame if portal is None else _translate(frame, _RECEIVER, portal)
+        if portal is not None:
+            _translate(frame, _RECEIVER, portal)
+        return True
 
     def _is_open(self, host: str, address: Address) -> bool:
-        return self._may_connect(host, address) and frozenset((host, address)) not in self.cuts
+        return self._may_connect(host, address) and not (self.cuts and frozenset((host, address)) in self.cuts)
 
 
-def _translate(frame: bytes, offsets: tuple[int, int], address: Address) -> bytearray:
-    """Return a TCP segment with ``address`` at ``offsets``, and with its checksums adjusted as in RFC 1624."""
-    result = bytearray(frame)
+@lru_cache(_CACHED_ADDRESSES)
+def _decode_address(number: int, port: int) -> Address:
+    return Address(str(IPv4Address(number)), port)
 
-    def replace(offset: int, new: bytes, *checksums: int) -> None:
-        # In ones' complement, a number is congruent to the sum of its 16-bit words.
-        difference = int.from_bytes(frame[offset : offset + len(new)]) - int.from_bytes(new)
-        result[offset : offset + len(new)] = new
-        for at in checksums:
-            result[at : at + 2] = ((int.from_bytes(result[at : at + 2]) + difference) % 0xFFFF).to_bytes(2)
 
-    replace(offsets[0], socket.inet_aton(address.host), _IP_CHECKSUM, _TCP_CHECKSUM)
-    replace(offsets[1], address.port.to_bytes(2), _TCP_CHECKSUM)
-    return result
+@lru_cache(_CACHED_ADDRESSES)
+def _encode_host(host: str) -> int:
+    return int(IPv4Address(host))
+
+
+def _translate(frame: memoryview, side: int, address: Address) -> None:
+    """Make ``address`` the sender or the receiver of a TCP segment, and adjust its checksums as in RFC 1624."""
+    ip_checksum, *ends, middle, tcp_checksum = _TRANSLATED.unpack_from(frame, _IP_CHECKSUM)
+    number = _encode_host(address.host)
+
+    # In ones' complement, a number is congruent to the sum of its 16-bit words.
+    ip_checksum = (ip_checksum + ends[side] - number) % 0xFFFF
+    tcp_checksum = (tcp_checksum + ends[side] - number + ends[2 + side] - address.port) % 0xFFFF
+    ends[side::2] = number, address.port
+    _TRANSLATED.pack_into(frame, _IP_CHECKSUM, ip_checksum, *ends, middle, tcp_checksum)
