@@ -174,12 +174,8 @@ class _FaultyCommand:
         if self._task.is_aborted:
             return
         wake = Event()
-        self._task.on_abort = wake.set
-        try:
-            with self._lu.tasks.keeping_dormant(self._task):
-                await (wake.wait() if hit is None else self._faults.pause(hit, wake))
-        finally:
-            self._task.on_abort = None
+        with self._task.calling_on_abort(wake.set), self._lu.tasks.keeping_dormant(self._task):
+            await (wake.wait() if hit is None else self._faults.pause(hit, wake))
 
     async def _execute(self) -> TaskOutcome:
         try:

@@ -161,11 +161,8 @@ async def _write_queued(
 
 async def wait_for_link(task: ScsiTask, transfer: LinkTransfer, length_bytes: int, *, is_divisible: bool) -> int:
     """Wait until the replication link admits a piece of ``task`` or the task is aborted. Return the piece's length."""
-    task.on_abort = transfer.cancel
-    try:
+    with task.calling_on_abort(transfer.cancel):
         return await transfer.admit(length_bytes, is_divisible=is_divisible)
-    finally:
-        task.on_abort = None
 
 
 async def write_bytes(

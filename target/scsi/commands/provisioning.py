@@ -50,11 +50,8 @@ async def _admitted(lu: LogicalUnit, task: ScsiTask, limit: InflightLimit, lengt
     """
     epoch = lu.pair_epoch
     wakeup = Event()
-    task.on_abort = wakeup.set
-    try:
+    with task.calling_on_abort(wakeup.set):
         held = await limit.acquire_until(length_bytes, wakeup)
-    finally:
-        task.on_abort = None
 
     # If the pair has changed during the wait, the host must retry, so that its access is checked again.
     try:

@@ -139,9 +139,9 @@ async def _run_operation(
     background = BackgroundOperation(lu, operation)
     await _await_metadata_save(background.begin(prepare()))
 
-    task.on_abort = background.wake_waiters
-    while not immediate and background.is_running and not task.is_aborted:
-        await background.wait_for_progress()
+    with task.calling_on_abort(background.wake_waiters):
+        while not immediate and background.is_running and not task.is_aborted:
+            await background.wait_for_progress()
     if not immediate and background.has_failed:
         raise CheckCondition(SenseKey.MEDIUM_ERROR, operation.failure_asc)
     if not immediate and background.is_stopped:  # another gateway continues the operation
@@ -216,8 +216,8 @@ async def _wait_for_other_tasks(lu: LogicalUnit, task: ScsiTask) -> None:
 
     if not task.is_aborted:
         woken = Event()
-        task.on_abort = woken.set
         lu.tasks.call_when_ended(others, woken.set)
-        await woken.wait()
+        with task.calling_on_abort(woken.set):
+            await woken.wait()
     if task.is_aborted:
         raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)  # never sent to the initiator

@@ -1,6 +1,7 @@
 """The interface types between transport and device server: a SCSI command and its outcome (SAM-5 5.1)."""
 
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from math import inf
 from typing import Any, Final, Protocol
@@ -36,8 +37,8 @@ class ScsiTask:
     data_in_length: int = 0
     attribute: TaskAttribute = TaskAttribute.SIMPLE
     is_aborted: bool = field(default=False, init=False)
-    on_abort: Callable[[], None] | None = field(default=None, init=False)
-    """Callback invoked when the task is aborted, so that a command can interrupt a long wait."""
+    abort_callbacks: tuple[Callable[[], None], ...] = field(default=(), init=False)
+    """See :meth:`calling_on_abort`."""
     abort_outcome: TaskOutcome | None = field(default=None, init=False)
     """The status that the initiator gets although the task is aborted, because it did not ask for the abort."""
     peer_heartbeat: int | None = field(default=None, init=False)
@@ -57,6 +58,15 @@ class ScsiTask:
     The file is read only at transmission, so the data may include later writes. The transport sets this only if it
     supports zero-copy and the initiator does not rely on task attributes to order its commands.
     """
+
+    @contextmanager
+    def calling_on_abort(self, callback: Callable[[], None]) -> Iterator[None]:
+        """Call ``callback`` if the task is aborted during the block, so that a command can interrupt a long wait."""
+        self.abort_callbacks += (callback,)
+        try:
+            yield
+        finally:
+            self.abort_callbacks = tuple(each for each in self.abort_callbacks if each is not callback)
 
     def find_abort_outcome(self, outcome: TaskOutcome) -> TaskOutcome | None:
         """Return the outcome for the initiator of this aborted task, whose handler has returned ``outcome``, or None.

@@ -203,5 +203,5 @@ def abort(tasks: Iterable[ScsiTask], *, has_status: bool = False) -> None:
         elif not task.is_aborted:
             task.abort_outcome = ABORTED_OUTCOME
         task.is_aborted = True
-        if task.on_abort is not None:
-            task.on_abort()
+        for callback in task.abort_callbacks:
+            callback()
