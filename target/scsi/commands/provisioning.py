@@ -13,7 +13,7 @@ from asyncio import Event
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
-from itertools import islice
+from itertools import batched, islice, starmap
 from struct import Struct
 
 from storage_model.errors import CheckCondition
@@ -21,6 +21,7 @@ from storage_model.standards import scsi_pages as pages
 from storage_model.standards.scsi_cdb import ANCHOR, NDOB, UNMAP_ANCHOR, UNMAP_BIT, OperationCode, decode_block_cdb
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.volume import UNMAP_PIECE_BYTES, Pieces
+from target.runtime.background_tasks import gather_all
 from target.runtime.inflight_limit import InflightLimit
 from target.scsi.commands.block import (
     CHUNK_BYTES,
@@ -39,6 +40,8 @@ _UNMAP_DESCRIPTOR = Struct(">QI4x")  # SBC-3 5.28.2: LBA, number of blocks
 _MAXIMUM_STATUS_DESCRIPTORS = 1024
 _MAX_SEARCHED_PIECES = 64
 """The number of pieces in one search for holes. Writes to them wait for it."""
+_CONCURRENT_RANGES = 8
+"""The ranges of an UNMAP that share their flushes and round trips. More would lengthen the disk's queue for writes."""
 
 
 @asynccontextmanager
@@ -203,11 +206,14 @@ async def unmap(context: CommandContext) -> TaskOutcome:
     if sum(blocks for _, blocks in ranges) > lu.limits.maximum_unmap_lba_count > 0:
         raise invalid_parameter(8)
 
-    for lba, blocks in _merge_adjacent(ranges):
+    async def apply(lba: int, blocks: int) -> None:
         if cdb[1] & UNMAP_ANCHOR:
             await _anchor_blocks(lu, context.task, lba, blocks)
         elif not context.task.is_aborted:
             await _zero_blocks(lu, context.task, lba, blocks, is_unmap=True)
+
+    for group in batched(_merge_adjacent(ranges), _CONCURRENT_RANGES, strict=False):
+        await (apply(*group[0]) if len(group) == 1 else gather_all(starmap(apply, group)))
     return TaskOutcome(transfer_length_bytes=length)
 
 

@@ -1,11 +1,13 @@
 """UNMAP, WRITE SAME, GET LBA STATUS (SBC-3 5.28, 5.40, 5.4)."""
 
+import asyncio
 from unittest.mock import AsyncMock
 
 import pytest
 
 from storage_model.standards.scsi_cdb import OperationCode as Code
 from storage_model.standards.scsi_cdb import encode_block_cdb
+from target.testing.harness.waiting import wait_until
 from tests.conformance.scsi.provisioning import fill, read, status
 from tests.support.scsi_codecs import unmap_parameter_list
 
@@ -89,6 +91,18 @@ async def test_lba_status_queries_only_the_extents_that_fit_the_allocation_lengt
     bench.volume.block_status = query = AsyncMock(wraps=bench.volume.block_status)
     await status(bench, 0, 8 + 3 * 16)
     query.assert_awaited_once_with(0, 2048 * 512, 3)
+
+
+async def test_ranges_of_one_unmap_wait_for_the_disk_together(bench):
+    await fill(bench)
+    bench.volume.hold("flush")
+    unmapping = asyncio.create_task(unmap(bench, *((2 * number, 1) for number in range(20))))
+    await wait_until(lambda: len(bench.volume.held("flush")) == 8, what="eight flushes")
+    assert len(bench.volume.calls_of("unmap")) == 8
+
+    bench.volume.release()
+    assert (await unmapping).status == 0
+    assert await read(bench, 0, 40) == (bytes(512) + b"f" * 512) * 20
 
 
 async def test_adjacent_ranges_are_unmapped_in_one_call(bench):
