@@ -56,14 +56,18 @@ async def _admitted(lu: LogicalUnit, task: ScsiTask, limit: InflightLimit, lengt
     with task.calling_on_abort(wakeup.set):
         held = await limit.acquire_until(length_bytes, wakeup)
 
-    # If the pair has changed during the wait, the host must retry, so that its access is checked again.
     try:
-        if lu.pair_epoch != epoch and not (lu.pair is not None and lu.pair.is_write_still_valid(epoch)):
-            raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
+        _check_still_valid(lu, epoch)
         yield
     finally:
         if held is not None:
             limit.release(held)
+
+
+def _check_still_valid(lu: LogicalUnit, epoch: int) -> None:
+    """Make the host retry if the pair has changed during a wait, so that its access is checked again."""
+    if lu.pair_epoch != epoch and not (lu.pair is not None and lu.pair.is_write_still_valid(epoch)):
+        raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
 
 
 def _split(start: int, end: int) -> Iterator[tuple[int, int]]:
@@ -206,7 +210,10 @@ async def unmap(context: CommandContext) -> TaskOutcome:
     if sum(blocks for _, blocks in ranges) > lu.limits.maximum_unmap_lba_count > 0:
         raise invalid_parameter(8)
 
+    epoch = lu.pair_epoch
+
     async def apply(lba: int, blocks: int) -> None:
+        _check_still_valid(lu, epoch)  # a concurrent range starts in a later iteration of the event loop
         if cdb[1] & UNMAP_ANCHOR:
             await _anchor_blocks(lu, context.task, lba, blocks)
         elif not context.task.is_aborted:

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from unittest.mock import AsyncMock, patch
+from unittest.mock import AsyncMock, PropertyMock, patch
 
 import pytest
 
@@ -14,9 +14,12 @@ from storage_model.protocol.link_frames import Frame
 from storage_model.standards.scsi_pages import unmap_parameter_list
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
+from target.replication.control.control import PairControl
 from target.replication.data_path import holes
 from target.replication.data_path.paired_volume import PairedVolume
 from target.scsi.commands import provisioning
+from target.scsi.unit.logical_unit import LogicalUnit
+from target.scsi.unit.task_set import abort
 from target.snapshots.snapshot_volume import SnapshotVolume
 from tests.support.two_sites.array import BLOCK, REGIONS, Site
 from tests.support.two_sites.pairs import Pair, active_active_pair
@@ -28,6 +31,8 @@ REGION_BLOCKS = REGION_BYTES // BLOCK
 BLOCKS = REGIONS * REGION_BLOCKS
 ALL = list(range(REGIONS))
 UNMAP = build_command("UNMAP", parameter_list_length=24).cdb, unmap_parameter_list([(0, BLOCKS)])
+SCATTERED = unmap_parameter_list([(BLOCKS - 1 - 2 * number, 1) for number in reversed(range(20))])
+SCATTERED_UNMAP = build_command("UNMAP", parameter_list_length=len(SCATTERED)).cdb, SCATTERED
 WRITE_SAME = build_command("WRITE SAME(16)", blocks=BLOCKS, unmap=True).cdb, bytes(BLOCK)
 
 
@@ -182,15 +187,49 @@ async def test_failed_query_at_the_peer_does_not_suspend_the_pair(pair: Pair, un
     assert unmapped == ALL and pair.a.replica.state is PairState.PAIR
 
 
-async def test_retry_does_not_overtake_an_original_that_skips_nothing(pair: Pair) -> None:
+@pytest.mark.parametrize("command", [UNMAP, SCATTERED_UNMAP], ids=["one range", "many ranges"])
+async def test_retry_does_not_overtake_an_original_that_skips_nothing(pair: Pair, command: tuple[bytes, bytes]) -> None:
     await take_snapshot(pair.a)
     pair.b.disk.volume.hold("unmap")
     with patch.object(PairedVolume, "skip_holes", AsyncMock(return_value=())):
-        original = asyncio.create_task(discard(pair.a))
+        original = asyncio.create_task(discard(pair.a, command))
         await pair.b.disk.volume.until_held("unmap")
     pair.b.disk.volume.release()
 
-    await discard(pair.a)
+    await discard(pair.a, command)
     await pair.a.write(BLOCKS - 1, "later")
     await original
     assert pair.a.stored(BLOCKS - 1) == "later"
+
+
+async def test_abort_ends_all_waiting_ranges_of_a_retry(pair: Pair) -> None:
+    pair.b.disk.volume.hold("unmap")
+    original = asyncio.create_task(discard(pair.a, SCATTERED_UNMAP))
+    await pair.quiet()
+    task = host(pair.a, "trim", 1).task(*SCATTERED_UNMAP)
+    retry = asyncio.create_task(pair.a.server.execute(task))
+    await pair.quiet()
+    assert not retry.done()
+
+    abort([task])
+    await pair.quiet()
+    assert retry.done()
+    pair.b.disk.volume.release()
+    assert await original == ScsiStatus.GOOD
+
+
+async def test_ranges_do_not_start_if_the_pair_has_changed_since_their_admission(pair: Pair) -> None:
+    epoch = PropertyMock(return_value=pair.a.replica.record.committed.epoch)
+    gather_all = provisioning.gather_all
+
+    async def change_and_gather(ranges):
+        epoch.return_value += 1
+        await gather_all(ranges)
+
+    with (
+        patch.object(LogicalUnit, "pair_epoch", epoch),
+        patch.object(PairControl, "is_write_still_valid", return_value=False),
+        patch.object(provisioning, "gather_all", change_and_gather),
+    ):
+        assert await discard(pair.a, SCATTERED_UNMAP) == ScsiStatus.CHECK_CONDITION
+    assert not pair.a.disk.volume.calls_of("unmap")
