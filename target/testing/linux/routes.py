@@ -59,7 +59,8 @@ class Routes:
 
     def can_reach(self, address: Address) -> bool:
         """Return True if ``address`` is in :meth:`list_reachable`. The usual cases need no list."""
-        return is_published(address) or address in self._allowed or address in self.list_reachable()
+        is_fixture = is_published(address) and address.host != "0.0.0.0"  # noqa: S104 - the list has it as loopback
+        return is_fixture or address in self._allowed or address in self.list_reachable()
 
     def list_reachable(self) -> set[Address]:
         return self._allowed.union(_resolve_all(list_addresses()))

@@ -19,6 +19,15 @@ def test_attached_fixture_is_unreachable_after_its_end():
     assert address not in routes.list_reachable()
 
 
+@pytest.mark.parametrize("published", ["127.0.0.1", "0.0.0.0"])
+def test_fixture_is_reachable_only_at_the_address_that_a_cut_names(published):
+    routes = Routes("alpha", HOSTS, set())
+    addresses = [Address(host, port) for host in ("127.0.0.1", "0.0.0.0") for port in (40123, 40124)]
+    with publishing(Address(published, 40123), object()):
+        assert list(filter(routes.can_reach, addresses)) == [Address("127.0.0.1", 40123)]
+    assert not any(map(routes.can_reach, addresses))
+
+
 def test_attached_portal_that_is_no_fixture_becomes_reachable():
     routes = Routes("alpha", HOSTS, set())
     assert routes.admit_portal(Address("localhost", 40123)) == Address("127.0.0.1", 40123)
