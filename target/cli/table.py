@@ -10,7 +10,7 @@ TASKS = {
     "protect data and fail over": ("snapshot", "backup", "pair", "cci"),
     "monitor": ("status", "health", "events", "job"),
     "administer the sites": ("site", "witness", "token", "config", "path"),
-    "test other software": ("run", "fault", "capture", "guest"),
+    "test other software": ("run", "crash", "fault", "capture", "guest"),
 }
 """The first words of all commands, by their heading in ``--help``."""
 WORDS = tuple(word for words in TASKS.values() for word in words)
@@ -61,6 +61,7 @@ _SINGLE_WORDS = {
     "health": "report the problems of both sites, and the commands that repair them",
     "events": "show the event history of both sites: state changes, faults and commands",
     "run": "run a command against a temporary array with fault injection",
+    "crash": "find the power cuts after which a program's files are wrong",
     "fault": "inject or list faults (the array must run with --allow-faults)",
     "capture": "print the device profile of a disk, to emulate it",
 }

@@ -1,6 +1,6 @@
 """A test's record of a workload, and the states in which a power cut could have left its volumes. [IO]"""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import cached_property, partial
@@ -14,7 +14,7 @@ from target.configuration.options import list_volume_settings
 from target.configuration.schema import write_value
 from target.emulator.control.testbed import Testbed
 from target.emulator.crash_states.images import CutVolume, ImageFile
-from target.emulator.crash_states.model import LUN_SPAN, CrashModel, Cut, Loss
+from target.emulator.crash_states.model import LUN_SPAN, CrashModel, Cut, Loss, Piece
 from target.emulator.crash_states.recorder import WriteRecorder, explain_file_error
 from target.volume import Volume
 
@@ -122,6 +122,14 @@ class WriteLog:
             yield state
         CrashState.in_use = None
 
+    def get_ends(self) -> tuple[CrashState, CrashState]:
+        """Return the states before the first write and after the last, neither of which lacks a write.
+
+        :meta private:
+        """
+        first, last = (Cut(point, Loss.NOTHING) for point in (self._model.origin + 1, len(self._model.events)))
+        return CrashState(self, 0, first), CrashState(self, 0, last)
+
     @property
     def writes(self) -> list[RecordedWrite]:
         """The recorded writes, in the order of their execution. Raises UserError like :meth:`crash_states`."""
@@ -215,6 +223,20 @@ class CrashState:
                 low, high = max(start, first), min(end, last)
                 data[low - first : high - first] = log._record.read_data(position + low - start, high - low)
         return bytes(data)
+
+    def list_changes(self, shown: CrashState | None) -> tuple[Path, list[Piece], bool]:
+        """Return the file with the record's data, and the pieces that turn LUN 0 of ``shown`` into this state's.
+
+        The last result is True if they start from zeros instead, because ``shown`` is no state of this log.
+
+        :meta private:
+        """
+        model = self._log._model
+        segments: Iterable[int] = model.find_segments(0, LUN_SPAN)
+        is_first = shown is None or shown._log is not self._log
+        if shown is not None and not is_first:
+            segments = model.list_differences(shown._cut, self._cut, model.find_segments(0, LUN_SPAN))
+        return self._log._record.path, list(model.list_pieces(self._cut, segments)), is_first
 
     def list_volume_options(self) -> list[str]:
         """Return the ``--volume`` values of empty volumes in memory that are like the recorded ones."""

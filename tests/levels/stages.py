@@ -12,6 +12,7 @@ _SYSTEM_TESTS = "scripts/test --system -q --durations 20"
 _GUEST_TESTS = "scripts/test --system -v --no-header -o console_output_style=times -o faulthandler_timeout=1800"
 _BIN = '"${PAIRVOL_VENV:-.venv}/bin"'
 _FETCH_GUEST = f"{_BIN}/pairvol guest fetch"
+_GUEST_LAYERS = "--cluster", "--package fence-agents-mpath", "--package btrfs-progs xfsprogs"
 _ON_NEWEST = 'export PYTHON=3.15 PAIRVOL_VENV="${PAIRVOL_VENV:-$PWD/.venv}-3.15";'
 _LAZY_COMMANDS = "tests/documentation/test_documented_commands.py -k tutorial.md"  # so no fork server
 _SIMULATE = "scripts/verify simulate --seed 0"  # fixed seeds, so that the result is repeatable
@@ -30,7 +31,7 @@ CI = (
     Stage("readme", "scripts/verify debian", after=("install",)),
     Stage("pages", "scripts/check-workflows && scripts/check-shell && scripts/docs", after=("install",)),
     # The packages of CI's guests. A download would exceed the time limits of their tests.
-    Stage("guest", f"{_FETCH_GUEST} --cluster && {_FETCH_GUEST} --package fence-agents-mpath", after=("install",)),
+    Stage("guest", " && ".join(f"{_FETCH_GUEST} {options}" for options in _GUEST_LAYERS), after=("install",)),
     _CLUSTER,
     # The other stages use the Python of .python-version.
     Stage("newest", f"{_ON_NEWEST} {_QUICK_TESTS} && {_SYSTEM_TESTS} {_LAZY_COMMANDS}", after=("pages",)),

@@ -46,7 +46,8 @@ class Record:
         is_default = "TMPDIR" not in os.environ and os.access(_LARGE_FILES, os.W_OK)
         self.directory = Path(tempfile.mkdtemp(prefix="pairvol-crash-", dir=_LARGE_FILES if is_default else None))
         weakref.finalize(self, shutil.rmtree, self.directory, ignore_errors=True)
-        self._file = open(self.directory / "record", "w+b")  # noqa: SIM115 - the next line closes it
+        self.path = self.directory / "record"
+        self._file = open(self.path, "w+b")  # noqa: SIM115 - the next line closes it
         weakref.finalize(self, self._file.close)
         self._length_bytes = 0
 

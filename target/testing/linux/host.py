@@ -58,7 +58,7 @@ _COPY_IN = """
 _COPY_SECONDS = 3600.0
 _SYNC_SECONDS = 10.0
 _JOURNAL_SECONDS = 5.0
-_MACHINE_FILES = "/run/pairvol-files/machine"
+MACHINE_FILES = "/run/pairvol-files/machine"
 """The path in a host of the machine's root, without the host's own files on top."""
 _MAX_PORT = 65535
 SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
@@ -248,7 +248,7 @@ class LinuxHost:
         except OSError as error:
             raise UserError(f"copy_in {os.fspath(source)}: {error.strerror}", fix="") from None
 
-        words = _MACHINE_FILES + path, destination, os.path.basename(source)
+        words = MACHINE_FILES + path, destination, os.path.basename(source)
         self._copy(["sh", "-c", _COPY_IN, "copy_in", *words], f"copy in {source}")
 
     def copy_out(self, source: StrPath, destination: StrPath) -> None:

@@ -43,6 +43,8 @@ from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunc
 from target.emulator.checks.results import SessionRecord, Violation
 from target.iscsi.request_history import RequestRecord
 from target.testing.array import IscsiArray, Port, Snapshot, VolumeData
+from target.testing.crash.report import CrashFailure, CrashReport, CrashUnsafe
+from target.testing.crash.search import assert_crash_safe
 from target.testing.crash_states import CrashState, RecordedWrite, WriteLog
 from target.testing.faults import InjectedFault, UnusedFaultWarning
 from target.testing.linux.cluster import ClusterFailed, LinuxCluster, LinuxClusterFactory
@@ -72,7 +74,10 @@ __all__ = [
     "CommandAborted",
     "CommandFailed",
     "CommandTimeout",
+    "CrashFailure",
+    "CrashReport",
     "CrashState",
+    "CrashUnsafe",
     "DataOutPdu",
     "Designator",
     "DesignatorType",
@@ -145,6 +150,7 @@ __all__ = [
     "VpdPage",
     "Witness",
     "WriteLog",
+    "assert_crash_safe",
     "running_witness",
     "start_array",
 ]
