@@ -5,13 +5,13 @@ write to a scratch copy, so the image of the next state costs only its differenc
 """
 
 import ctypes
+import errno
 import fcntl
 import os
 import stat
 import struct
 import subprocess
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 
@@ -44,7 +44,8 @@ class Disk:
 
     def __init__(self, fs: str, options: str) -> None:
         self._fs = fs
-        words = [word for word in options.split(",") if word]
+        words = ["commit=3600"] * (fs != "xfs")  # a commit by the timer could hide a bug in both runs
+        words += filter(None, options.split(","))
         self._flags = sum({_MOUNT_FLAGS.get(word, 0) for word in words})
         self._options = ",".join(word for word in words if word not in _MOUNT_FLAGS)
 
@@ -81,8 +82,8 @@ class Disk:
             _copy_data(self._scratch, disk.fileno())
             os.fsync(disk)
 
-    def show(self, record: str, pieces: Iterable[tuple[int, int, int | None]], *, is_first: bool) -> None:
-        """Change the image, and mount a copy. A piece has its start, its end, and its position in ``record``."""
+    def load(self, record: str, pieces: Iterable[tuple[int, int, int | None]], *, is_first: bool) -> None:
+        """Change the image, and copy it to the loop device. A piece has its start, end and position in ``record``."""
         self.unmount()
         if is_first:
             _clear(self._image)
@@ -97,7 +98,6 @@ class Disk:
         fcntl.ioctl(self._loop, _DROP_BUFFERS)
         _clear(self._scratch)
         _copy_data(self._image, self._scratch)
-        self.mount(self.device)
 
     def commit_journal(self) -> None:
         """Commit all metadata, and leave the data in the page cache, as the file system's timer does."""
@@ -134,12 +134,15 @@ def _identify(entry: os.DirEntry[str]) -> tuple[str, str]:
     if not stat.S_ISREG(status.st_mode):
         return "exists", identity
 
+    # Zeros do not count, so that a sparse file costs only its data, and a hole equals written zeros.
     digest = sha256()
     is_zeros = True
     with open(entry, "rb", buffering=0) as file:
-        while data := file.read(_READ_BYTES):
-            digest.update(data)
-            is_zeros = is_zeros and data == bytes(len(data))
+        extents = _list_data(file.fileno())
+        for offset in sorted({at for start, end in extents for at in range(start & -_READ_BYTES, end, _READ_BYTES)}):
+            if (data := os.pread(file.fileno(), _READ_BYTES, offset)) != bytes(len(data)):
+                digest.update(offset.to_bytes(8) + data)
+                is_zeros = False
     description = f"has {status.st_size} bytes{' of zeros' * is_zeros}" if status.st_size else "is empty"
     return description, f"{identity} {status.st_nlink} {digest.hexdigest()}"
 
@@ -156,12 +159,15 @@ def _copy_data(source: int, destination: int) -> None:
             start += os.sendfile(destination, source, start, end - start)
 
 
-def _list_data(image: int) -> Iterator[tuple[int, int]]:
+def _list_data(file: int) -> Iterator[tuple[int, int]]:
     end = 0
-    with suppress(OSError):  # ENXIO after the last extent
+    try:
         while True:
-            start = os.lseek(image, end, os.SEEK_DATA)
-            yield start, (end := os.lseek(image, start, os.SEEK_HOLE))
+            start = os.lseek(file, end, os.SEEK_DATA)
+            yield start, (end := os.lseek(file, start, os.SEEK_HOLE))
+    except OSError as error:
+        if error.errno != errno.ENXIO:  # which follows the last extent
+            raise
 
 
 def _check(result: int, call: str) -> None:

@@ -27,7 +27,7 @@ from target.command_framework.array_options import parse_array_arguments
 from target.testing.array import IscsiArray
 from target.testing.crash.disk import DIRECTORY, OWN_DISK, SIZE_BYTES
 from target.testing.crash.report import CrashFailure, CrashReport, CrashUnsafe, Tree, compare_trees
-from target.testing.crash.worker_client import WorkerClient, WorkerFailed
+from target.testing.crash.worker_client import StateDamaged, WorkerClient
 from target.testing.crash_states import CrashState
 from target.testing.linux.commands import CommandLine, StrPath, list_arguments
 from target.testing.linux.host import RUN_SECONDS, LinuxHost
@@ -119,6 +119,8 @@ class CrashSearch:
 
     def find_failures(self) -> CrashReport:
         test = self._test
+        if test.keep is not None:
+            Path(test.keep).mkdir(parents=True, exist_ok=True)  # now, so that an error cannot cost the result
         for host in self._hosts:
             self._show_progress("booting", 0, 0)
             worker = WorkerClient(host, test.fs, test.mount_options, test.timeout)
@@ -140,8 +142,7 @@ class CrashSearch:
         seconds = time.monotonic() - started_at
 
         is_sample = any(len(run.states) == test.limit for run in runs)
-        if not is_sample and len({self._keys[state][0] for state in recorded[True].states}) == 1:
-            raise UserError("the workload changes no file in its directory", fix="give it relative paths to write to")
+        self._require_change(recorded[True])
         failures = [self._explain(number, *group) for number, group in enumerate(self._group_failures(runs), 1)]
         return CrashReport(test.fs, self._state_count, len(self._verdicts), seconds, is_sample, failures)
 
@@ -194,11 +195,16 @@ class CrashSearch:
             worker.show(run.last)
             _require_success("even without a power cut, the check", self._run_check(worker, run.last))
 
+    def _require_change(self, run: _Run) -> None:
+        worker = self._workers[self._hosts[0]]
+        if len({worker.show(run.first), worker.show(run.last), *(self._keys[state][0] for state in run.states)}) == 1:
+            raise UserError("the workload changes no file in its directory", fix="give it relative paths to write to")
+
     def _check_states(self, states: Iterator[CrashState], worker: WorkerClient) -> None:
         for state in states:
             try:
                 key = worker.show(state), hash(tuple(state.marks))
-            except WorkerFailed as error:
+            except StateDamaged as error:
                 key = error.problem, 0
                 self._verdicts[key] = _Verdict("the file system is damaged", error.problem)
 
@@ -232,7 +238,7 @@ class CrashSearch:
         worker = self._workers[self._hosts[0]]
         differences: tuple[list[str], list[str]] = [], []
         kept = None
-        with suppress(WorkerFailed):  # the verdict says that the state cannot be mounted
+        with suppress(StateDamaged):  # the verdict says that the state cannot be mounted
             old, new, tree = (_list_files(worker, each) for each in (run.first, run.last, state))
             differences = compare_trees(tree, old, new)
             kept = None if self._test.keep is None else _keep(worker, Path(self._test.keep, f"failure-{number}"))
@@ -254,7 +260,6 @@ def _keep(worker: WorkerClient, destination: Path) -> str:
     """Copy the files of the mounted state to this machine."""
     copy = f"{OWN_DISK}/crash-state"
     worker.call("run", ["sh", "-c", f"rm -rf {copy}; cp -a . {copy}"])  # it copies all that is readable
-    destination.parent.mkdir(parents=True, exist_ok=True)
     worker.host.copy_out(copy, destination)
     return str(destination)
 

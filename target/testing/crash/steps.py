@@ -27,8 +27,6 @@ _OTHER_CHANGES = (
     *(209, 426),  # io_submit, io_uring_enter
 )
 _FLUSHES = (26, 74, 75, 162, 277, 306)  # msync, fsync, fdatasync, sync, sync_file_range, syncfs
-_OPENS = {2: 1, 257: 2}
-"""open and openat, each with the position of its flags."""
 
 # From linux/filter.h and linux/seccomp.h.
 _LOAD, _JUMP_IF_EQUAL, _JUMP_IF_SET, _RETURN = 0x20, 0x15, 0x45, 0x06
@@ -36,6 +34,13 @@ _NUMBER, _ARGUMENTS = 0, 16
 _ALLOW, _NOTIFY = 0x7FFF0000, 0x7FC00000
 _SECCOMP, _SET_MODE_FILTER, _NEW_LISTENER, _WAIT_KILLABLE = 317, 1, 8, 32
 _RECEIVE, _SEND, _CONTINUE = 0xC0502100, 0xC0182101, 1
+_CHANGES_BY_ARGUMENT = (
+    (2, 1, _JUMP_IF_SET, os.O_CREAT | os.O_TRUNC),  # open
+    (257, 2, _JUMP_IF_SET, os.O_CREAT | os.O_TRUNC),  # openat
+    (16, 1, _JUMP_IF_EQUAL, 0x40049409),  # ioctl FICLONE
+    (16, 1, _JUMP_IF_EQUAL, 0x4020940D),  # ioctl FICLONERANGE
+)
+"""The calls that make a change only if the argument at a position passes a test."""
 _NOTIFICATION = struct.Struct("=QI4xi12x6Q")  # its ID, the thread, the number of the call, and its arguments
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -55,7 +60,7 @@ def start_pausing[T](start: Callable[[], T]) -> tuple[int, T]:
     def filter_and_start() -> tuple[int, T]:
         code = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *each) for each in _list_instructions()))
         program = struct.pack("HP", len(code) // 8, ctypes.addressof(code))
-        # Without the second flag, a signal would fail a paused call with EINTR, which programs do not expect of a disk.
+        # With the second flag, a signal cannot fail a call with EINTR once the listener has received it.
         listener = _libc.syscall(_SECCOMP, _SET_MODE_FILTER, _NEW_LISTENER | _WAIT_KILLABLE, program)
         if listener < 0:
             raise OSError(f"this kernel cannot pause the workload: seccomp: {os.strerror(ctypes.get_errno())}")
@@ -92,7 +97,7 @@ def _list_instructions() -> Iterator[tuple[int, int, int, int]]:
     yield _LOAD, 0, 0, _NUMBER
     for number in *_FILE_CHANGES, *_OTHER_CHANGES, *_FLUSHES:
         yield from [(_JUMP_IF_EQUAL, 0, 1, number), notify]
-    for number, position in _OPENS.items():
+    for number, position, test, operand in _CHANGES_BY_ARGUMENT:
         yield from [(_LOAD, 0, 0, _NUMBER), (_JUMP_IF_EQUAL, 0, 3, number), (_LOAD, 0, 0, _ARGUMENTS + 8 * position)]
-        yield from [(_JUMP_IF_SET, 0, 1, os.O_CREAT | os.O_TRUNC), notify]
+        yield from [(test, 0, 1, operand), notify]
     yield _RETURN, 0, 0, _ALLOW

@@ -25,6 +25,7 @@ from target.testing.crash.steps import Step, pausing, start_pausing
 
 _CGROUPS = Path("/sys/fs/cgroup")
 _KEPT_OUTPUT_BYTES = 4000
+_MAX_MARK_BYTES = 1 << 20
 _POLL_SECONDS = 0.005
 _PIDFD_OPEN = 434
 
@@ -41,7 +42,6 @@ class Worker:
         self._disk = disk.Disk(fs, options)
         self._timeout = timeout
         self._own_cgroup = _CGROUPS / Path("/proc/self/cgroup").read_text().strip().partition("0::/")[2]
-        self._cgroup = Path(tempfile.mkdtemp(prefix="pairvol-crash-", dir=_CGROUPS))
 
     def format(self, mkfs: list[str]) -> int:
         """Create and mount the file system. Return the process whose mount namespace has it."""
@@ -58,10 +58,14 @@ class Worker:
         self._disk.copy_to(device)
         self._disk.mount(device)
 
-    def show(self, record: str, pieces: list[tuple[int, int, int | None]], is_first: bool) -> str:
-        """Mount a state as ``Disk.show`` does, and return a digest of its files."""
-        self._disk.show(record, pieces, is_first=is_first)
-        return sha256(ascii(self.list_files()).encode()).hexdigest()
+    def show(self, record: str, pieces: list[tuple[int, int, int | None]], is_first: bool) -> tuple[str, str]:
+        """Load and mount a state. Return a digest of its files, or else the damage of the file system."""
+        self._disk.load(record, pieces, is_first=is_first)
+        try:
+            self._disk.mount(self._disk.device)
+            return sha256(ascii(self.list_files()).encode()).hexdigest(), ""
+        except OSError as error:
+            return "", str(error)
 
     def list_files(self) -> dict[str, tuple[str, str]]:
         return dict(disk.list_files())
@@ -85,6 +89,8 @@ class Worker:
             errors = stack.enter_context(_open_temporary())
             stdin = stack.enter_context(_open_temporary())
             marks = _Marks(stack)
+            # Popen's child reports a failed exec with a write, which would be paused before anything listens.
+            arguments = ["sh", "-c", 'exec "$@"', "sh", *arguments]
 
             with self._ending_processes():
                 listener, process = start_pausing(partial(self._start, arguments, stdin, marks.inner, errors))
@@ -99,14 +105,12 @@ class Worker:
             return status, _read_output(errors)
 
     def _follow(self, end: int, listener: int, marks: _Marks, *, has_commits: bool) -> None:
-        """Let a workload proceed from step to step, until ``end`` is readable or the workload has used its time."""
+        """Let a workload proceed from step to step, until ``end`` is readable or the time is up."""
         device = os.stat(disk.DIRECTORY).st_dev
         previous = Step.NONE
-        seconds_left = self._timeout
-        while seconds_left > 0:
-            resumed_at = time.monotonic()
+        deadline = time.monotonic() + self._timeout
+        while (seconds_left := deadline - time.monotonic()) > 0:
             ready, _, _ = select.select([end, listener, marks.outer], [], [], seconds_left)
-            seconds_left -= time.monotonic() - resumed_at
             if end in ready:
                 return
             if listener not in ready:
@@ -141,14 +145,17 @@ class Worker:
     @contextmanager
     def _ending_processes(self) -> Iterator[None]:
         """Kill the processes that the block has left behind, such as a server, because they would keep the mount."""
-        (self._cgroup / "cgroup.procs").write_text("0")
+        cgroup = Path(tempfile.mkdtemp(prefix="pairvol-crash-", dir=_CGROUPS))
+        (cgroup / "cgroup.procs").write_text("0")
         try:
             yield
         finally:
             (self._own_cgroup / "cgroup.procs").write_text("0")
-            while "populated 1" in (self._cgroup / "cgroup.events").read_text():
-                (self._cgroup / "cgroup.kill").write_text("1")
+            while "populated 1" in (cgroup / "cgroup.events").read_text():
+                (cgroup / "cgroup.kill").write_text("1")
                 time.sleep(_POLL_SECONDS)
+            for directory, _, _ in cgroup.walk(top_down=False):
+                directory.rmdir()
 
 
 class _Marks:
@@ -161,12 +168,16 @@ class _Marks:
         tty.setraw(self.inner)
         os.set_blocking(self.outer, False)
         self._pending = bytearray()
+        self._received_bytes = 0
 
     def send(self, *, is_over: bool = False) -> None:
         """Send the lines that have been printed, and wait until they are recorded."""
         with suppress(BlockingIOError):
             while True:
-                self._pending += os.read(self.outer, 1 << 16)
+                self._pending += (data := os.read(self.outer, 1 << 16))
+                self._received_bytes += len(data)
+                if self._received_bytes > _MAX_MARK_BYTES:
+                    raise OSError("the workload has printed over 1 MiB; send all but its marks to /dev/null")
 
         end = len(self._pending) if is_over else self._pending.rfind(b"\n") + 1
         if end:

@@ -14,8 +14,8 @@ from target.testing.linux.host import MACHINE_FILES, LinuxHost
 from target.testing.linux.machine import Request
 
 
-class WorkerFailed(UserError):
-    """A call has failed in the host, and the worker continues."""
+class StateDamaged(UserError):
+    """Linux cannot recover the file system of a state."""
 
 
 class WorkerClient:
@@ -45,15 +45,17 @@ class WorkerClient:
                 on_mark(mark)
             self._send(())
         if "error" in reply:
-            raise WorkerFailed(reply["error"], fix="")
+            raise UserError(reply["error"], fix="")
         return reply["result"]
 
     def show(self, state: CrashState) -> str:
-        """Mount ``state``, and return a digest of its files. Raises WorkerFailed if Linux cannot recover it."""
+        """Mount ``state``, and return a digest of its files. Raises StateDamaged."""
         record, pieces, is_first = state.list_changes(self._shown)
         self._shown = state
-        digest: str = self.call("show", MACHINE_FILES + os.path.realpath(record), pieces, is_first)
-        return digest
+        digest, damage = self.call("show", MACHINE_FILES + os.path.realpath(record), pieces, is_first)
+        if damage:
+            raise StateDamaged(damage, fix="")
+        return str(digest)
 
     def _send(self, message: Sequence[object]) -> None:
         self._process.send(agent.INPUT, json.dumps(message).encode() + b"\n")

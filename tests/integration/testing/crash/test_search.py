@@ -67,6 +67,13 @@ def test_hanging_check_has_failed(hosts):
     assert failure.problem == "killed after 10 s"
 
 
+def test_reflink_is_a_step_and_a_sparse_file_costs_only_its_data(hosts):
+    setup = "seq 5000 >old; truncate -s 10T sparse"
+    run = "touch new; sync new; cp --reflink old new; rm new"
+    (failure,) = find_failures(hosts, fs="xfs", setup=setup, run=run, check="test ! -s new")
+    assert failure.files == ["new has 23893 bytes"]
+
+
 def test_limit_takes_a_sample_of_each_run(hosts):
     assert "none of a sample of 6 states" in str(assert_crash_safe(*hosts, run="touch a b", check="true", limit=3))
 
@@ -87,7 +94,9 @@ def test_small_sectors_tear_a_page(hosts):
     [
         ({"setup": "echo no room; false"}, "the setup fails: exit 1: no room"),
         ({"run": "touch a; missing"}, "the workload fails: exit 127: .*missing: command not found"),
-        ({"run": "touch /root/a"}, "the workload changes no file in its directory"),
+        ({"run": ["./missing"]}, "the workload fails: exit 127: .*missing: not found"),
+        ({"run": "yes"}, "the workload has printed over 1 MiB"),
+        ({"run": "touch /root/a", "limit": 1}, "the workload changes no file in its directory"),
         ({"check": "cat b"}, "even without a power cut, the check fails: exit 1: cat: b: No such file"),
         ({"mount_options": "data=none"}, "cannot mount ext4: Invalid argument: .*data"),
     ],
