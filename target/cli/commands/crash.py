@@ -16,8 +16,9 @@ _DESCRIPTION = """\
 Run a workload in a directory of a Linux host, and then run a check in each state in which a power cut could have left
 that directory. This needs no root. Each command is a script for bash -e, with your working directory in $PROJECT."""
 _EPILOG = """\
-example:
+examples:
   pairvol crash --run 'echo 2 >new; mv new version' --check 'test ! -e version || grep -x 2 version'
+  pairvol crash --setup '"$PROJECT"/app init' --run '"$PROJECT"/app save' --check '"$PROJECT"/app verify'
 
 exit status:
   0  the check passes in every state
@@ -31,7 +32,7 @@ _LOG_SECONDS = 10.0
 def _add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("--setup", metavar="COMMAND", help="create the files from before the workload, which count as durable")
-    add("--run", metavar="COMMAND", required=True, help="the workload; each line that it prints is a mark")
+    add("--run", metavar="COMMAND", required=True, help="the workload; each line of its standard output is a mark")
     add("--check", metavar="COMMAND", required=True, help="fail if the files are wrong; its input has the marks")
     add("--fs", choices=("ext4", "xfs", "btrfs"), help="the file system (default: ext4)")
     add("--mount-options", metavar="OPTION[,...]", help="its options, such as data=writeback,noatime")

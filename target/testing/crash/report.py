@@ -44,7 +44,7 @@ class CrashFailure:
 
 @dataclass(frozen=True)
 class CrashReport:
-    """The result for ``states`` on ``fs``. They have needed ``checks`` runs of the check, and ``seconds`` in all."""
+    """The result for ``states`` on ``fs``. ``checks`` of them are distinct, and all have taken ``seconds``."""
 
     fs: str
     states: int
@@ -60,7 +60,7 @@ class CrashReport:
         rate, distinct_rate = (f"{60 * count / self.seconds:,.0f}" for count in (self.states, self.checks))
         summary = (
             f"{self.fs}: the check fails in {failed or 'none'} of {states}\n"
-            f"{self.checks:,} had distinct files or marks; {rate} states a minute, or {distinct_rate} distinct ones"
+            f"{self.checks:,} of them are distinct; a minute covers {rate} states, of which {distinct_rate} are distinct"
         )
         return "\n\n".join([*(f"failure {number}: {each}" for number, each in enumerate(self.failures, 1)), summary])
 

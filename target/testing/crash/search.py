@@ -40,6 +40,7 @@ _MKFS_OPTIONS = {
     "btrfs": "-qf",
 }
 _PROGRESS_SECONDS = 0.2
+_UNKNOWN_COMMAND = re.compile(r"^bash: line \d+: .*: command not found$", re.MULTILINE)
 _NUMBER = re.compile(r"\b[0-9a-f]+\b|\d+")
 
 type FsName = Literal["ext4", "xfs", "btrfs"]
@@ -74,8 +75,9 @@ class CrashTest:
             raise UserError(f"the limit must be at least 1 state, and not {self.limit!r}")
         if not (isinstance(self.timeout, int | float) and 0 < self.timeout < threading.TIMEOUT_MAX):
             raise UserError(f"the timeout must be a positive number of seconds, and not {self.timeout!r}")
-        if self.keep is not None and (earlier := next(Path(self.keep).glob("failure-*"), None)):
-            raise UserError(f"{earlier} has the files of an earlier failure", fix="delete it, or keep them elsewhere")
+        if self.keep is not None and any(Path(self.keep).glob("failure-*")):
+            pattern = Path(self.keep, "failure-*")
+            raise UserError(f"{pattern} has the files of an earlier run", fix="delete those, or give another directory")
 
 
 class _Run(NamedTuple):
@@ -246,8 +248,11 @@ class CrashSearch:
 
 
 def _require_success(subject: str, verdict: _Verdict) -> None:
-    if verdict.problem:
-        raise UserError(": ".join(filter(None, (f"{subject} fails", verdict.problem, verdict.output))), fix="")
+    """Raise UserError for a failed command, or for a typo in a condition, which bash only mentions."""
+    if verdict.problem or _UNKNOWN_COMMAND.search(verdict.output):
+        is_missing = verdict.problem in ("", "exit 127")
+        fix = 'start a program of your working directory as "$PROJECT"/NAME, or add its Debian package' * is_missing
+        raise UserError(": ".join(filter(None, (f"{subject} fails", verdict.problem, verdict.output))), fix=fix)
 
 
 def _list_files(worker: WorkerClient, state: CrashState) -> Tree:

@@ -24,7 +24,7 @@ SECONDS = 300
         (["--limit", "0"], "the limit must be at least 1"),
         (["--timeout-seconds", "nan"], "the timeout must be a positive number"),
         (["--shell"], "--shell needs a terminal"),
-        (["--keep", "."], "failure-1 has the files of an earlier failure"),
+        (["--keep", "."], "failure-* has the files of an earlier run"),
     ],
 )
 def test_invalid_option_is_rejected_before_the_boot(options, message, tmp_path):

@@ -94,7 +94,8 @@ def test_small_sectors_tear_a_page(hosts):
     [
         ({"setup": "echo no room; false"}, "the setup fails: exit 1: no room"),
         ({"run": "touch a; missing"}, "the workload fails: exit 127: .*missing: command not found"),
-        ({"run": ["./missing"]}, "the workload fails: exit 127: .*missing: not found"),
+        ({"run": ["./missing"]}, "the workload fails: exit 127: .*missing: not found; .*PROJECT"),
+        ({"check": "if gerp a; then false; fi"}, "the check fails: .*gerp: command not found"),
         ({"run": "yes"}, "the workload has printed over 1 MiB"),
         ({"run": "touch /root/a", "limit": 1}, "the workload changes no file in its directory"),
         ({"check": "cat b"}, "even without a power cut, the check fails: exit 1: cat: b: No such file"),
