@@ -60,7 +60,7 @@ class CrashReport:
         rate, distinct_rate = (f"{60 * count / self.seconds:,.0f}" for count in (self.states, self.checks))
         summary = (
             f"{self.fs}: the check fails in {failed or 'none'} of {states}\n"
-            f"{self.checks:,} of them are distinct; a minute covers {rate} states, of which {distinct_rate} are distinct"
+            f"{self.checks:,} of them are distinct; speed: {rate} states a minute, with {distinct_rate} distinct ones"
         )
         return "\n\n".join([*(f"failure {number}: {each}" for number, each in enumerate(self.failures, 1)), summary])
 

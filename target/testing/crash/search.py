@@ -176,7 +176,7 @@ class CrashSearch:
 
     def _record(self, worker: WorkerClient, has_commits: bool) -> _Run:
         test = self._test
-        options = "--portal=127.0.0.1:0,1", f"--volume={SIZE_BYTES},physical={test.sector}", "--allow-faults"
+        options = ["--portal=127.0.0.1:0,1", f"--volume={SIZE_BYTES},physical={test.sector}", "--allow-faults"]
         with IscsiArray(ConfigSource.from_options(parse_array_arguments(options))) as array:
             device = worker.host.attach(array.url)
             try:
@@ -264,7 +264,7 @@ def _list_files(worker: WorkerClient, state: CrashState) -> Tree:
 def _keep(worker: WorkerClient, destination: Path) -> str:
     """Copy the files of the mounted state to this machine."""
     copy = f"{OWN_DISK}/crash-state"
-    worker.call("run", ["sh", "-c", f"rm -rf {copy}; cp -a . {copy}"])  # it copies all that is readable
+    worker.call("run", ["sh", "-c", 'rm -rf "$0"; cp -a . "$0"', copy])  # it copies all that is readable
     worker.host.copy_out(copy, destination)
     return str(destination)
 

@@ -5,7 +5,6 @@ the ``result`` or the ``error``. Before that, it may send ``marks``, and then wa
 """
 
 import ctypes
-import json
 import os
 import select
 import subprocess
@@ -20,6 +19,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import IO, Any
 
+from storage_model.formats import decode_json, encode_json
 from target.testing.crash import disk
 from target.testing.crash.steps import Step, pausing, start_pausing
 
@@ -196,8 +196,8 @@ def _read_output(file: IO[bytes]) -> str:
 
 
 def _send(**message: Any) -> None:
-    sys.stdout.write(json.dumps(message) + "\n")
-    sys.stdout.flush()
+    sys.stdout.buffer.write(encode_json(message) + b"\n")
+    sys.stdout.buffer.flush()
 
 
 def _serve(fs: str, options: str, timeout: str) -> None:
@@ -206,7 +206,8 @@ def _serve(fs: str, options: str, timeout: str) -> None:
     except OSError as error:
         sys.exit(str(error))
 
-    for name, *arguments in map(json.loads, sys.stdin):
+    for line in sys.stdin:
+        name, *arguments = decode_json(list[Any], line)
         try:
             _send(result=getattr(worker, name)(*arguments))
         except OSError as error:

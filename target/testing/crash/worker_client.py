@@ -1,12 +1,12 @@
 """The test process's end of the program that ``worker.py`` runs in a Linux host. [IO]"""
 
-import json
 import os
 from collections.abc import Callable, Sequence
 from queue import SimpleQueue
 from typing import Any
 
 from storage_model.errors import UserError
+from storage_model.formats import decode_json, encode_json
 from target.testing.crash_states import CrashState
 from target.testing.linux import agent
 from target.testing.linux.guest import PYTHON
@@ -58,15 +58,15 @@ class WorkerClient:
         return str(digest)
 
     def _send(self, message: Sequence[object]) -> None:
-        self._process.send(agent.INPUT, json.dumps(message).encode() + b"\n")
+        self._process.send(agent.INPUT, encode_json(message) + b"\n")
 
-    def _receive(self) -> Any:
+    def _receive(self) -> dict[str, Any]:
         while not self._received.endswith(b"\n"):
             if not (chunk := self._chunks.get()):
                 raise self._explain_end()
             self._received += chunk
         line, self._received = self._received, bytearray()
-        return json.loads(line)
+        return decode_json(dict[str, Any], line)
 
     def _explain_end(self) -> UserError:
         if self._process.status is None:
