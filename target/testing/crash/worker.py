@@ -25,7 +25,7 @@ from target.testing.crash.steps import Step, pausing, start_pausing
 
 _CGROUPS = Path("/sys/fs/cgroup")
 _KEPT_OUTPUT_BYTES = 4000
-_MAX_MARK_BYTES = 1 << 20
+_MAX_MARKS, _MAX_MARK_BYTES = 20_000, 1 << 20
 _POLL_SECONDS = 0.005
 _PIDFD_OPEN = 434
 
@@ -168,7 +168,7 @@ class _Marks:
         tty.setraw(self.inner)
         os.set_blocking(self.outer, False)
         self._pending = bytearray()
-        self._received_bytes = 0
+        self._received_bytes = self._received_lines = 0
 
     def send(self, *, is_over: bool = False) -> None:
         """Send the lines that have been printed, and wait until they are recorded."""
@@ -176,8 +176,9 @@ class _Marks:
             while True:
                 self._pending += (data := os.read(self.outer, 1 << 16))
                 self._received_bytes += len(data)
-                if self._received_bytes > _MAX_MARK_BYTES:
-                    raise OSError("the workload has printed over 1 MiB; send all but its marks to /dev/null")
+                self._received_lines += data.count(b"\n")
+                if self._received_bytes > _MAX_MARK_BYTES or self._received_lines > _MAX_MARKS:
+                    raise OSError("the workload has printed over 20,000 lines or 1 MiB; print only its marks")
 
         end = len(self._pending) if is_over else self._pending.rfind(b"\n") + 1
         if end:

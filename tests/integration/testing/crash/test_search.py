@@ -96,7 +96,7 @@ def test_small_sectors_tear_a_page(hosts):
         ({"run": "touch a; missing"}, "the workload fails: exit 127: .*missing: command not found"),
         ({"run": ["./missing"]}, "the workload fails: exit 127: .*missing: not found; .*PROJECT"),
         ({"check": "if gerp a; then false; fi"}, "the check fails: .*gerp: command not found"),
-        ({"run": "yes"}, "the workload has printed over 1 MiB"),
+        ({"run": "yes"}, "the workload has printed over 20,000 lines"),
         ({"run": "touch /root/a", "limit": 1}, "the workload changes no file in its directory"),
         ({"check": "cat b"}, "even without a power cut, the check fails: exit 1: cat: b: No such file"),
         ({"mount_options": "data=none"}, "cannot mount ext4: Invalid argument: .*data"),
