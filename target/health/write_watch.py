@@ -68,7 +68,7 @@ class WriteWatch:
         return [HostWrites(host, state) for host, each in timelines if (state := each.assess(self._sampled_at))]
 
     def _sample_unit(self, unit: LogicalUnit, now: float) -> dict[str, _Timeline]:
-        results = unit.write_results
+        results = unit.host_results
         known = self._timelines.get(unit.lun, {})
         if not (known or results.admitted or results.rejected or unit.tasks):
             return known

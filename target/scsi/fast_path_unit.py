@@ -80,7 +80,7 @@ class FastPathUnit:
         self.host_load = host_load
         self.activity = activity
         self.unit_activity = lu.activity
-        self.admitted_writers = lu.write_results.admitted
+        self.admitted_writers = lu.host_results.admitted
         self.host_name = nexus.initiator_name
         self.counters = counters
 

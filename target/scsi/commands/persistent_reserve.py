@@ -136,7 +136,7 @@ async def persistent_reserve_out(context: CommandContext) -> TaskOutcome:
         outcome = await replicate_reservation(context, lu.coordinator, request)
         has_confirmed_key = request.service_action is PrOutAction.RESERVE and outcome.status is ScsiStatus.GOOD
         if has_confirmed_key and lu.pair is not None and lu.pair.allows_all_access:
-            lu.write_results.admitted.add(task.nexus.initiator_name)
+            lu.host_results.admitted.add(task.nexus.initiator_name)
         return outcome
 
     decide, aptpl_byte = request.parse_action(unit.find_isids, unit.is_void)

@@ -34,7 +34,7 @@ _OPAQUE = frozenset(
     "SteppedLoop Logger LogicalUnit DeviceServer ArrayMachine ActiveActiveArray MarkedArray HostMachine Context "
     "FailoverArray "
     "ArmingArray OperatedArray ReconfiguredArray TimerHandle ArrayActivity UnitActivity HostLoad Pacer PacedJob "
-    "WriteResults NexusTable NexusLifecycle StaleHosts TaskManagement Transports OperationCounters".split()
+    "HostResults NexusTable NexusLifecycle StaleHosts TaskManagement Transports OperationCounters".split()
 )
 """Names of types that are not traversed. Their mutable state is listed explicitly among the roots."""
 _IGNORED_ATTRIBUTES = {

@@ -61,9 +61,9 @@ def test_only_an_unbroken_series_of_rejections_counts(unit, rejected, admitted, 
     reported = []
     for now in range(60):
         if now in rejected:
-            unit.write_results.rejected.add(HOST.initiator_name)
+            unit.host_results.rejected.add(HOST.initiator_name)
         if now in admitted:
-            unit.write_results.admitted.add(HOST.initiator_name)
+            unit.host_results.admitted.add(HOST.initiator_name)
         watch.sample([unit], now)
         reported += [now] if has_state(watch, WriteState.REJECTED) else []
     assert reported == list(expected)

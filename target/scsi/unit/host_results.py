@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 
 @dataclass(slots=True)
-class WriteResults:
+class HostResults:
     """Initiator names, since the health monitor's last sample. It empties the sets, so the data path needs no clock."""
 
     admitted: set[str] = field(default_factory=set)
