@@ -17,8 +17,10 @@ Run a workload in a directory of a Linux host, and then run a check in each stat
 that directory. This needs no root. Each command is a script for bash -e, with your working directory in $PROJECT."""
 _EPILOG = """\
 examples:
-  pairvol crash --run 'echo 2 >new; mv new version' --check 'test ! -e version || grep -x 2 version'
-  pairvol crash --setup '"$PROJECT"/app init' --run '"$PROJECT"/app save' --check '"$PROJECT"/app verify'
+  pairvol crash --run 'echo 2 >new; mv new version' \\
+    --check 'test ! -e version || grep -x 2 version'
+  pairvol crash --setup '"$PROJECT"/app init' --run '"$PROJECT"/app save' \\
+    --check '"$PROJECT"/app verify'
 
 exit status:
   0  the check passes in every state

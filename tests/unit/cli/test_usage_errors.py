@@ -25,6 +25,7 @@ def test_missing_and_malformed_values_have_a_fix(command: Command) -> None:
     if any(action.required for action in parser._actions):
         assert "; add " in explain(*words)
     names = ["db" for action in parser._actions if action.required and not action.option_strings]
+    names += [f"{each.option_strings[0]}=db" for each in parser._actions if each.required and each.option_strings]
     for action in parser._actions:
         assert action.nargs in (None, 0, "+") or not action.option_strings, "Syntax.split knows no other option"
         flag = next((each for each in action.option_strings if each.startswith("--")), None)
