@@ -1,7 +1,7 @@
 """The commands ``backup add``, ``remove``, ``run`` and ``list``. [IO]"""
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 
@@ -36,7 +36,7 @@ from target.backup.model.requests import (
 from target.backup.restore.recovery_points import list_named
 from target.backup.service import get_backups
 from target.backup.source.job import BackupJob, describe_source
-from target.catalog.catalog import BACKUP, BackupSchedule, name_entry
+from target.catalog.catalog import BACKUP, BackupSchedule, Catalog, name_entry
 from target.catalog.periods import format_timing, parse_interval
 from target.configuration.rules import list_held
 from target.configuration.volumes import check_name
@@ -67,10 +67,13 @@ async def add_backup(context: Context, request: BackupAddRequest) -> ScheduleRes
     # Test a given token, and find out what the backup would displace at that vault.
     token = VaultToken.decode(backup.token)
     losses: list[Loss] = []
+    old_token = ""
     if request.token is not None:
         with VaultClient(token) as vault:  # without the locks, because the vault may be slow
             inventory = await vault.call(LIST, ListRequest(name))
         backup = replace(backup, vault=inventory.site)
+        if old is not None and await _is_replaced(VaultToken.decode(old.token), token):
+            old_token = old.token
         if is_own_vault(context, backup.token):
             text = f"{context.site} is its own vault, so {name} and its backups are lost together"
             losses.append(Loss(LossKind.REDUNDANCY, name, text))
@@ -94,14 +97,38 @@ async def add_backup(context: Context, request: BackupAddRequest) -> ScheduleRes
 
         backup = keep_site(context, name, backup, old)
         is_unchanged = backup == old and entry not in change.catalog.overridden
-        await context.present(Plan() if is_unchanged else Plan((action,), tuple(losses)))
-        await change.commit(lambda catalog: catalog.with_backup(name, backup), entry)
+        others = [other for other, each in change.catalog.backups.items() if each.token == old_token and other != name]
+        actions = [action, *(f"use that token for {other} too" for other in others)]
+        await context.present(Plan() if is_unchanged else Plan(tuple(actions), tuple(losses)))
+        await change.commit(lambda catalog: _with_token(catalog, others, backup.token).with_backup(name, backup), entry)
 
     result = describe_change(change, ScheduleKind.BACKUP, name)
+    if others:
+        result = replace(result, notes=(*result.notes, f"the token has replaced that of {list_names(others)} too"))
     if old is not None and backup.every_seconds > old.every_seconds:
         note = f"{backup.vault} warns after the shorter interval, until pairvol backup expect is run there"
         result = replace(result, notes=(*result.notes, note))
     return replace(result, notes=(*result.notes, *_describe_omitted(context, name)))
+
+
+async def _is_replaced(old: VaultToken, new: VaultToken) -> bool:
+    """Return True if the vault that has accepted ``new`` has moved away from ``old``, or rejects it."""
+    if old == new or old.fingerprint != new.fingerprint:
+        return False
+    if old.secret == new.secret:
+        return True
+    try:
+        with VaultClient(replace(old, address=new.address)) as vault:
+            await vault.call(LIST, ListRequest())
+    except UserError:
+        return True
+    return False
+
+
+def _with_token(catalog: Catalog, names: Sequence[str], token: str) -> Catalog:
+    for name in catalog.backups.keys() & names:
+        catalog = catalog.with_backup(name, replace(catalog.backups[name], token=token))
+    return catalog
 
 
 def _list_replaced_backup(name: str, old: BackupSchedule, new: BackupSchedule) -> tuple[Loss, ...]:

@@ -56,7 +56,7 @@ _MAX_REQUEST_BYTES = (BATCH_REGIONS + 1) * REGION_BYTES
 _MAX_REPLY_BYTES = 256 << 20
 _LENGTH_BYTES = 4
 _REPEATABLE = (SCAN, HASH, READ, WRITE, VERIFY)
-_TOKEN_FIX = "pairvol backup vault prints the current token there"  # noqa: S105 - advice
+_TOKEN_FIX = "pairvol backup vault prints the current token there, for pairvol backup add"  # noqa: S105 - advice
 
 
 class _Connection:

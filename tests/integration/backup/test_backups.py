@@ -279,3 +279,20 @@ async def test_restarted_primary_sends_no_stale_point_before_its_tiebreak(instal
     await wait_until(lambda: "connecting to paris" in sites.berlin.log[start:], within=SECONDS, what="the whole start")
     with pytest.raises(UserError, match="primary site"):
         await sites.berlin.manage("backup run", name="shop")
+
+
+async def test_one_command_replaces_a_rotated_token_but_not_one_that_still_works(installation: SitesWithVault) -> None:
+    berlin = installation.sites.berlin
+    for name in ("db", "log"):
+        await installation.add_backup(name)
+
+    rotated = await installation.oslo.manage("backup vault", rotate=True, force=True)
+    with pytest.raises(UserError, match="the token has been revoked"):
+        await berlin.manage("backup run", name="log")
+    changed = await berlin.manage("backup add", name="db", token=rotated["token"])
+    assert "the token has replaced that of log too" in changed["notes"]
+    assert (await berlin.manage("backup run", name="log"))["sent_bytes"] == 0
+
+    other = await installation.oslo.manage("backup vault", source="acme")
+    changed = await berlin.manage("backup add", name="db", token=other["token"])
+    assert not any("token" in note for note in changed["notes"])
