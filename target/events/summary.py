@@ -160,7 +160,7 @@ def _merge(reports: Sequence[Event]) -> Event:
 
     text = first.brief or first.text
     if first.object_type:
-        names = list_names(sorted({event.object_name for event in reports}))
+        names = list_names(sorted({name for event in reports for name in event.object_name.split(", ")}))
         text = f"{first.object_type} {names}: {text}"
     if first.is_local and len(sites) > 1:
         text += " (at each site)"

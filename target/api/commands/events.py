@@ -38,7 +38,7 @@ class Event(Message, frozen=True):
     object_name: str = ""
     """The object, such as a pair, of a change that several objects can share. ``brief`` then does not name it.
 
-    Without a type, the short view does not name the object either.
+    The pairs of a group are separated by ", ". Without a type, the short view does not name the object either.
     """
     brief: str = ""
     """The text for the short view, which merges the reports that have the same one. Without it, ``text`` is used."""

@@ -18,7 +18,7 @@ from asyncio import Task, create_task
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 
-from storage_model.event_marks import STEP
+from storage_model.event_marks import STEP, EventMarks
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairRefused, Restart
 from storage_model.pair.replacement import can_rebuild_peer
@@ -120,7 +120,7 @@ class ResyncBackoff:
         """Sleep for the backoff, then probe until the peer's disks pass. A failed probe costs hosts nothing."""
         if self._delay_seconds:
             names = ", ".join(replica.identity.name for replica in find_due())
-            log.info("pair %s: backoff: the next automatic resync waits for %g s", names, self._delay_seconds)
+            log.info("pair %s: the next automatic resync waits for %g s", names, self._delay_seconds, extra=STEP)
             this_wait = self._current_wait
             self._sleeping_waits.append(this_wait)
             await self._sleep(self._delay_seconds)
@@ -132,13 +132,19 @@ class ResyncBackoff:
             for replica in filter(_is_serving_source, due):
                 failure = await _check_image_room(replica, due) or await _probe_peer(replica)
                 if failure:
-                    log.log(level, "pair %s: automatic resync postponed: %s", replica.identity.name, failure)
+                    _log_postponed(replica, failure, level)
                     break
             else:
                 return
 
             level = logging.DEBUG  # warn only once
             await self._sleep(RESYNC_MIN_BACKOFF_SECONDS)
+
+
+def _log_postponed(replica: Replica, cause: str, level: int = logging.WARNING) -> None:
+    name = replica.identity.name
+    marks = EventMarks(object_type="pair", object_name=name, brief=f"automatic resync postponed: {cause}")
+    log.log(level, "pair %s: automatic resync postponed: %s", name, cause, extra=marks)
 
 
 def _is_serving_source(replica: Replica) -> bool:
@@ -211,7 +217,7 @@ async def _probe_source(replica: Replica) -> bool:
             replica.disk_health.on_probe_passed()
             return True
 
-    log.warning("pair %s: automatic resync postponed: the local disk still fails", replica.identity.name)
+    _log_postponed(replica, "the local disk still fails")
     return False
 
 

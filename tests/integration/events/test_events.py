@@ -193,7 +193,7 @@ def test_site_loss_is_a_short_story_without_a_shutdown(
         "pair quorum: armed -> in sync, owner none -> node-a at a: a host won the quorum volume",
         ANY,  # the start of the tiebreak
         "pair data, quorum: in sync -> suspended: automatic takeover by b",
-        "pair data, quorum: this array is standalone: it won the tiebreak at the witness",
+        "pair data, quorum: b continues alone: it won the tiebreak at the witness",
         "pair quorum: owner none -> node-b at b: a host won the quorum volume",
     ]
 
