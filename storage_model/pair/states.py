@@ -127,7 +127,7 @@ class Refusal(Enum):
     IS_S_VOL = (0x5, 0x8003, "the local volume is the secondary")
     COPYING = (0x5, 0x8004, "the pair is copying")
     MIRRORING = (0x5, 0x8005, "the pair is in sync")
-    SUSPENDED_BY_ERROR = (0x5, 0x8006, "the pair is suspended by an error, so a resync needs a source")
+    SUSPENDED_BY_ERROR = (0x5, 0x8006, "the pair is suspended, so a resync needs a source")
     EPOCH_CHANGED = (0x5, 0x8007, "the pair changed since its epoch was read")
     ALREADY_PAIRED = (0x5, 0x8008, "the volume is already paired")
     ALREADY_SUSPENDED = (0x5, 0x8009, "the pair is already split")

@@ -344,7 +344,7 @@ class Handshake:
             if lost:
                 await replica.group.suspend(replica, f"{replica.sites.peer} reports a disk that has lost writes")
             else:
-                cause = LateCause(f"{replica.sites.peer} suspended the pair while the arrays were disconnected")
+                cause = LateCause(f"{replica.sites.peer} has suspended the pair")
                 await replica.group.suspend(replica, cause)
 
         is_suspended = status.state in (PairState.PSUS, PairState.PSUE)

@@ -335,7 +335,7 @@ async def test_errors_and_link_loss_are_explained(tmp_path: Path) -> None:
         status, output, error = await cli(arrays.a.port, "cci", "pairresync", "data0")
         assert (status, output, error.partition("pairvol: array 30096: no answer")[0]) == (
             228, "",
-            "pairvol: resync data0: 228 invalid state: the pair is suspended by an error, so a resync needs a source;"
+            "pairvol: resync data0: 228 invalid state: the pair is suspended, so a resync needs a source;"
             " run pairvol pair resync data0 --from 30095 (keep the data of array 30095)"
             " or pairvol pair resync data0 --from 30096"
             " (keep the data of array 30096), once array 30096 is reachable: the link to it is down\n",
