@@ -285,11 +285,8 @@ def _format_added(args: argparse.Namespace, result: VolumeResult) -> str:
         lines.append("warning: the disk's by-id links without this WWID change; --identity would keep them all")
     lines += _note_manual_failover(result)
     if result.read_delay_seconds is not None:
-        lines += [
-            f"note: each read waits for the other site, a round trip of {1000 * result.read_delay_seconds:.1f} ms",
-            format_command("  To read without that wait: pairvol volume set {} --reads lease", result.group),
-            "  Hosts can then read stale data after a site's machine was paused, as a VM can be.",
-        ]
+        round_trip = f"{1000 * result.read_delay_seconds:.1f} ms"
+        lines.append(f"note: each read waits for the other site, a round trip of {round_trip}")
     return "\n".join(lines)
 
 

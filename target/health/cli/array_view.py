@@ -1,29 +1,25 @@
 """Output of ``pairvol status -v``: the array, its volumes, their keys and its host sessions."""
 
-from storage_model.options.sizes import format_bytes
-from target.api.array_report import ArrayReport, UnitReport
+from collections.abc import Collection
+
+from target.api.array_report import ArrayReport
 from target.runtime.output.blocks import TITLE, WARNING, Block, Paragraph, Styled, Table
 from target.runtime.output.times import format_duration
 
-_UNIT_COLUMNS = "LUN", "VOLUME", "SIZE", "READ", "WRITTEN", "RESERVED", "BACKING STORE"
+_UNIT_COLUMNS = "VOLUME", "RESERVED", "BACKING STORE"
 _KEY_COLUMNS = "VOLUME", "KEY", "HOST", "PATHS", "HOLDS"
 _SESSION_COLUMNS = "HOST", "ADDRESS", "PORTAL GROUP", "UPTIME"
 
 
-def format_array_report(report: ArrayReport, before: ArrayReport | None = None) -> list[Block]:
-    """Format the array's status report as the blocks that ``pairvol status -v`` prints.
-
-    If ``before`` holds an earlier report, I/O is shown as rates since that report. Otherwise it is shown as totals
-    since the array's start.
-    """
+def format_array_report(report: ArrayReport, luns: Collection[int]) -> list[Block]:
+    """Return the blocks of ``pairvol status -v`` for the array, its volumes ``luns``, and its sessions."""
     up = format_duration(report.now - report.since)
-    earlier = {} if before is None else {unit.lun: unit for unit in before.units}
-    seconds = 0.0 if before is None else report.now - before.now
-    units = [_unit_row(unit, earlier.get(unit.lun), seconds) for unit in report.units]
+    selected = [unit for unit in report.units if unit.lun in luns]
+    units = [(unit.volume, unit.reserved or "-", unit.backing_store) for unit in selected]
 
     keys = [
         (unit.volume, each.key, each.host, str(each.paths), each.reservation or "-")
-        for unit in report.units
+        for unit in selected
         for each in unit.keys
     ]
     key_blocks: list[Block] = [Table(_KEY_COLUMNS, keys), ""] if keys else []
@@ -37,25 +33,8 @@ def format_array_report(report: ArrayReport, before: ArrayReport | None = None) 
         Paragraph("", Styled(title, TITLE)),
         *(Paragraph("", Styled(problem, WARNING)) for problem in report.problems),
         "",
-        Table(_UNIT_COLUMNS, units, details=("RESERVED", "BACKING STORE")),
+        Table(_UNIT_COLUMNS, units),
         "",
         *key_blocks,
         Table(_SESSION_COLUMNS, sessions),
     ]
-
-
-def _unit_row(unit: UnitReport, before: UnitReport | None, seconds: float) -> tuple[str, ...]:
-    reads = (unit.reads, unit.read_bytes)
-    writes = (unit.writes, unit.written_bytes)
-    suffix = ""
-    if before is not None and seconds > 0:
-        suffix = "/s"
-        reads = _per_second(reads, (before.reads, before.read_bytes), seconds)
-        writes = _per_second(writes, (before.writes, before.written_bytes), seconds)
-    moved = [f"{number} cmds{suffix}, {format_bytes(length)}{suffix}" for number, length in (reads, writes)]
-    size = format_bytes(unit.size_bytes)
-    return str(unit.lun), unit.volume, size, *moved, unit.reserved or "-", unit.backing_store
-
-
-def _per_second(now: tuple[int, int], before: tuple[int, int], seconds: float) -> tuple[int, int]:
-    return round((now[0] - before[0]) / seconds), round((now[1] - before[1]) / seconds)

@@ -84,8 +84,7 @@ class _StatusView:
         blocks = present_status(status)
         blocks += map(present_progress, self._rates.add_rates(status.progress, asyncio.get_running_loop().time()))
         if status.array is not None:
-            earlier = None if self._before is None else self._before.array
-            blocks += ["", *format_array_report(status.array, earlier), ""]
+            blocks += ["", *format_array_report(status.array, {each.lun for each in status.volumes}), ""]
             blocks += format_io(status, self._before)
             blocks += [Paragraph("", line) for line in status.pair_details]
         self._before = status

@@ -88,13 +88,13 @@ def format_copy_details(units: Sequence[PairUnit]) -> str:
     lines = []
     for unit in units:
         status = unit.status
-        limit = f"copy_rate {format_bytes(status.copy_rate)}/s" if status.copy_rate else "copy_rate unlimited"
-        parts = [limit]
+        parts = [f"copy_rate {format_bytes(status.copy_rate)}/s"] if status.copy_rate else []
         if not status.is_progress_known:
             parts.append(f"amount to copy unknown here; see the status at {status.peer_name}")
         elif is_copying(status):
             parts.append(f"{format_bytes(status.differing_bytes)} to copy")
         if status.verify is not VerifyState.NONE and not is_copying(status):
             parts.append(_format_verify(status))
-        lines.append(f"{status.pair_name}: {'; '.join(parts)}\n")
+        if parts:
+            lines.append(f"{status.pair_name}: {'; '.join(parts)}\n")
     return "".join(lines)

@@ -544,10 +544,9 @@ def test_copy_and_verify_progress_is_shown() -> None:
     assert format_copy_details(units).splitlines() == [
         "quorum0: copy_rate 20.0 MiB/s; verify running: 25 % compared, 64.0 KiB in regions that differ",
         "quorum0: copy_rate 20.0 MiB/s; verify ended: 93 % compared, 64.0 KiB in regions that differ, 1.0 MiB busy",
-        "quorum0: copy_rate unlimited",
     ]
     copy = replace(P_VOL, state=PairState.COPY, differing_bytes=8 << 20, bytes_per_second=2 << 20)
-    assert format_copy_details([PairUnit(1, copy)]) == "quorum0: copy_rate unlimited; 8.0 MiB to copy\n"
+    assert format_copy_details([PairUnit(1, copy)]) == "quorum0: 8.0 MiB to copy\n"
     assert list(map(format_progress, list_progress([copy, RUNNING, VERIFIED]))) == [
         "copying quorum: 50%, 8.0 MiB of 16.0 MiB, 2.0 MiB/s, about 4 s",
         "verifying quorum: 25%, 4.0 MiB of 16.0 MiB, 1.0 MiB/s, about 12 s",

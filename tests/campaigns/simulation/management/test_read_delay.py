@@ -22,17 +22,14 @@ async def add_volume(world: World, options: str, round_trip_seconds: float) -> s
         return await world.must(f"volume add app 1M {options}")
 
 
-async def follow_the_note(world: World) -> None:
+async def expect_note(world: World) -> None:
     await world.must("volume add quorum 16M --quorum --group shop")
     output = await add_volume(world, "--active-passive --group shop", 0.002)
-    assert re.search(r"round trip of 2\.\d ms", output) and "stale data" in output
-
-    (command,) = re.findall("pairvol (volume set .*)", output)
-    assert "reads by lease" in await world.must(f"{command} --force")
+    assert re.search(r"round trip of 2\.\d ms", output) and "lease" not in output
 
 
-def test_distant_volume_gets_a_note_whose_command_works(simulate: Simulate) -> None:
-    simulate(follow_the_note)
+def test_distant_volume_gets_a_note_that_advises_no_lease(simulate: Simulate) -> None:
+    simulate(expect_note)
 
 
 async def expect_no_note(options: str, round_trip_seconds: float, world: World) -> None:

@@ -17,21 +17,17 @@ REPORT = ArrayReport(
 )  # fmt: skip
 
 
-def test_first_report_shows_totals() -> None:
-    assert format_plain(format_array_report(REPORT)) == [
+def test_report_shows_only_the_selected_volumes() -> None:
+    report = replace(REPORT, units=(DISK, replace(DISK, lun=1, volume="unrelated")))
+    assert format_plain(format_array_report(report, [0])) == [
         "iqn.example:array  version 0.2.0, up 61 min",
         "",
-        "LUN  VOLUME  SIZE      READ               WRITTEN          RESERVED                  BACKING STORE",
-        "0    disk    64.0 MiB  10 cmds, 40.0 KiB  2 cmds, 1.0 KiB  RESERVE by iqn.example:a  /srv/disk.img",
+        "VOLUME  RESERVED                  BACKING STORE",
+        "disk    RESERVE by iqn.example:a  /srv/disk.img",
         "",
         "HOST           ADDRESS         PORTAL GROUP  UPTIME",
         "iqn.example:a  192.0.2.1:5000  2             61 s",
     ]
-
-
-def test_a_second_report_shows_rates() -> None:
-    later = replace(REPORT, now=4663.0, units=(replace(DISK, reads=210, read_bytes=40960 + (2 << 20)),))
-    assert "100 cmds/s, 1.0 MiB/s  0 cmds/s, 0 B/s" in format_plain(format_array_report(later, REPORT))[3]
 
 
 def test_report_round_trips_and_malformed_input_is_rejected() -> None:
