@@ -133,6 +133,18 @@ class HostWrites(Message, frozen=True):
     state: WriteState
 
 
+class HostFailure(Message, frozen=True):
+    """The reads or the writes of the initiator ``host`` keep failing, most recently with this sense code."""
+
+    host: str
+    is_write: bool
+    sense_key: int
+    asc_ascq: int
+    is_partial: bool
+    """True if others of them succeed."""
+    since: float
+
+
 class UnfinishedPoint(Message, frozen=True):
     """The ``problem`` that keeps the store of a new volume from getting all data of its recovery ``point``."""
 
@@ -224,6 +236,9 @@ class VolumeFacts(Message, frozen=True, omit_defaults=True):
     """The time at which another program was found to have changed a local volume, until its data is accepted."""
     changed_site: str = ""
     """The only site whose replica has had a foreign write, while the pair has mismatches; otherwise ""."""
+    host_failures: tuple[HostFailure, ...] = ()
+    erase_problem: str = ""
+    """The failed FORMAT UNIT or SANITIZE for which the volume rejects all reads and writes, or ""."""
 
     def list_writers(self, *states: WriteState) -> list[str]:
         """Return the hosts whose writes are in one of ``states``."""
@@ -282,6 +297,8 @@ class LinkFacts(Message, frozen=True):
     """True if both sites have one target name, and so one LUN space."""
     has_peer_stopped: bool = False
     """True if the last connection has ended with a clean stop of the peer."""
+    peer_volumes: tuple[str, ...] = ()
+    """The unreplicated volumes in the peer's latest report, which can be from before the loss of the link."""
 
     @property
     def peer_name(self) -> str:
@@ -330,6 +347,8 @@ class FileSystemFacts(Message, frozen=True):
     has_state_directory: bool = False
     snapshot_volumes: tuple[str, ...] = ()
     """The volumes whose snapshots have their side files here."""
+    volumes: tuple[str, ...] = ()
+    """The volumes whose files are here."""
 
 
 class CertificateFacts(Message, frozen=True):
@@ -450,6 +469,7 @@ def _hide_hosts_and_paths(volume: VolumeFacts) -> VolumeFacts:
     """Return ``volume`` without its lists of hosts, and without error texts, which can contain paths and addresses."""
     point = volume.unfinished_point and replace(volume.unfinished_point, problem="see pairvol health at the array")
     volume = replace(volume, hosts=(), single_site_hosts=(), quorum_hosts=(), writes=(), unfinished_point=point)
+    volume = replace(volume, host_failures=tuple(replace(each, host="a host") for each in volume.host_failures))
     return replace(volume, cause="", cause_kind=CauseKind.OTHER, growth_problem="", image_problem="")
 
 
@@ -484,6 +504,10 @@ class SiteFacts(Message, frozen=True):
     unavailable_addresses: tuple[UnavailableAddress, ...] = ()
     unstable_hosts: tuple[str, ...] = ()
     """The initiators that keep losing their sessions with this array."""
+    refused_hosts: tuple[str, ...] = ()
+    """The known hosts whose logins keep failing their authentication."""
+    outdated_chap_hosts: tuple[str, ...] = ()
+    """The initiators that are logged in with a CHAP secret that has been replaced since."""
 
     @property
     def name(self) -> str:

@@ -108,7 +108,7 @@ class Array:
             is_read_only_host=lambda name: self.portal.access.is_read_only(name),
             saved_attachments=self._attachment_store,
             clock=time.monotonic,
-            should_log_reset=RateLimitedLog(logging.getLogger("pairvol.scsi"), *SESSION_LOG_BURSTS).should_log,
+            should_log=RateLimitedLog(logging.getLogger("pairvol.scsi"), *SESSION_LOG_BURSTS).should_log,
         )
 
         groups = all_portal_groups(config.portals, config.portal_groups)

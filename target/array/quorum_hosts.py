@@ -19,7 +19,7 @@ def list_quorum_hosts(portal: IscsiPortal, lun: int, users: Mapping[int, Collect
     rules = [(normalise_name(rule.initiator), rule.mask or NO_RULES) for rule in portal.access.rules or (ALLOW_ALL,)]
     logged_in = {name for name, _ in sessions}
     relayed = {name for name, mask in sessions if mask.is_relayed}
-    with_old_secret = {each.nexus.initiator_name for each in portal.logged_in if each.nexus and each.has_old_secret}
+    with_old_secret = portal.list_old_secret_hosts()
 
     # The first mask of an initiator counts, so its own rule takes precedence over its sessions.
     masks: dict[str, LunMask] = {}

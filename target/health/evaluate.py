@@ -13,8 +13,9 @@ from target.api.advice_binding import Binder, replace_fixes
 from target.api.health_report import QUORUM_DISK, Finding, Health, Kind, Level, SiteSummary, VolumeHealth
 from target.api.progress import format_time_left
 from target.api.site_facts import Service, SiteFacts
+from target.health.consequences import mark_consequences, name_effects
 from target.health.findings.clusters import assess_clusters
-from target.health.findings.hosts import check_hosts, check_writes
+from target.health.findings.hosts import check_failures, check_hosts, check_logins, check_writes
 from target.health.findings.pairs import check_pair, check_protection
 from target.health.findings.schedules import (
     check_missing_backups,
@@ -39,6 +40,15 @@ from target.health.findings.volume_view import VolumeView
 from target.health.headline import add_headline, find_start
 
 _KIND_ORDER = {kind: position for position, kind in enumerate(Kind)}
+_VOLUME_CHECKS = (
+    check_service,
+    check_disks,
+    check_writes,
+    check_failures,
+    check_pair,
+    check_protection,
+    check_dropped_image,
+)
 
 
 def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str, PairStatus], now: float) -> Health:
@@ -56,11 +66,12 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     # The problems of a whole site or of a schedule.
     found = [*check_link(local), *check_pair_lists(local, peer), *check_witness(sites), *check_certificates(sites, now)]
     found += (*check_conflicts(sites), *check_versions(local), *check_schedules(sites, diverged, now))
-    found += check_rekey(sites)
+    found += (*check_rekey(sites), *check_logins(sites))
     found += (finding for site in sites for finding in (*check_site(site), *check_snapshots(site)))
 
     # The problems of volumes, hosts and clusters. One cause often affects many volumes, so equal findings are merged.
-    found += _merge(finding for view in (*views, *_peer_only_views(peer)) for finding in _check_volume(view))
+    of_volumes = (finding for view in (*views, *_peer_only_views(peer)) for finding in _check_volume(view))
+    found += _merge(mark_consequences(of_volumes, sites))
     found += _merge(check_missing_backups(sites))
     found += check_addresses(sites)
     found += check_unfinished_points(sites)
@@ -76,7 +87,7 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     findings.sort(key=lambda finding: (-finding.level.number, _KIND_ORDER[finding.kind]))
 
     health = Health(
-        findings=tuple(findings),
+        findings=tuple(name_effects(findings, sites)),
         sites=_summarize_sites(local, peer),
         volumes=tuple(map(_summarize_volume, views)),
         schedules=tuple(summarize_schedules(sites, now)),
@@ -137,7 +148,7 @@ def _peer_only_views(peer: SiteFacts | None) -> list[VolumeView]:
 
 
 def _check_volume(view: VolumeView) -> Iterator[Finding]:
-    for check in (check_service, check_disks, check_writes, check_pair, check_protection, check_dropped_image):
+    for check in _VOLUME_CHECKS:
         yield from check(view)
 
 
@@ -145,7 +156,8 @@ def _merge(findings: Iterable[Finding]) -> Iterator[Finding]:
     """Combine the findings that say the same about different volumes."""
     groups: dict[tuple[object, ...], list[Finding]] = {}
     for finding in findings:
-        groups.setdefault((finding.kind, finding.level, finding.site, finding.text, finding.detail), []).append(finding)
+        statement = finding.kind, finding.level, finding.site, finding.text, finding.detail, finding.cause
+        groups.setdefault(statement, []).append(finding)
     for group in groups.values():
         volumes = tuple(name for finding in group for name in finding.volumes)
         fixes = tuple(dict.fromkeys(fix for finding in group for fix in finding.fixes))
@@ -173,9 +185,8 @@ def _summarize_sites(local: SiteFacts, peer: SiteFacts | None) -> tuple[SiteSumm
     own = _add_facts(SiteSummary(local.name, local.serial, version=_get_version(local.release)), local)
     if (link := local.link) is None:
         return (own,)
-    other = SiteSummary(
-        link.peer_name, link.peer_serial, link.is_up, link.since, version=_get_version(link.peer_release)
-    )
+    other = SiteSummary(link.peer_name, link.peer_serial, link.is_up, link.since)
+    other = replace(other, version=_get_version(link.peer_release), other_volumes=link.peer_volumes)
     return own, other if peer is None else _add_facts(other, peer)
 
 

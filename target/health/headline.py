@@ -39,9 +39,18 @@ def add_headline(health: Health) -> Health:
         summary = f"not served: {names}"
         since = find_start(worst)
 
-    if cause := _describe_cause(health, first):
+    if (root := _find_root(health, first)) is not None:
+        effect = f"; {summary}" if first.level is Level.NO_SERVICE else ""
+        summary = f"{root.subject}: {root.text}{effect}"
+    elif cause := _describe_cause(health, first):
         summary = f"{cause}; {summary}"
     return replace(health, level=first.level, title=title, summary=summary, since=since)
+
+
+def _find_root(health: Health, effect: Finding) -> Finding | None:
+    """Return the finding from which ``effect`` follows, preferably one of its own site."""
+    causes = (each for each in health.findings if each.kind is effect.cause)
+    return min(causes, key=lambda each: each.site != effect.site, default=None)
 
 
 def _describe_cause(health: Health, effect: Finding) -> str:
@@ -52,6 +61,8 @@ def _describe_cause(health: Health, effect: Finding) -> str:
         return effect.text
     if effect.kind in (Kind.DISK_FAILED, Kind.DISK_UNREADABLE) and effect.level is Level.NO_SERVICE:
         return effect.text
+    if effect.kind in (Kind.HOST_CANNOT_WRITE, Kind.HOST_CANNOT_READ) and effect.level is Level.NO_SERVICE:
+        return f"{effect.text}: {effect.detail}"
     if effect.kind is not Kind.NOT_SERVED:
         return ""
 
@@ -66,7 +77,7 @@ def _describe_cause(health: Health, effect: Finding) -> str:
 
 
 def _describe_healthy(health: Health) -> str:
-    count = len(health.volumes)
+    count = len(health.volumes) + sum(len(site.other_volumes) for site in health.sites)
     sites = " and ".join(site.name for site in health.sites)
     volumes = "no volumes" if not count else "1 volume" if count == 1 else f"{count} volumes"
     return f"{volumes} at {sites}" if len(health.sites) < 2 else f"{sites} are connected; {volumes}"

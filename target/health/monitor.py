@@ -61,6 +61,7 @@ from target.array.snapshots.snapshot_exports import SnapshotExports
 from target.configuration.volumes import Pending, VolumeConfig
 from target.health.evaluate import PeriodicEvaluation, evaluate_health
 from target.health.events import HealthEvents
+from target.health.failure_watch import FailureWatch
 from target.health.findings.sites import LOW_SPACE_RATIO
 from target.health.pace import HealthPace, compute_slowdown
 from target.health.read_watch import ReadWatch
@@ -271,9 +272,11 @@ class HealthMonitor:
 
         self._history = History()
         self._writes = WriteWatch()
+        self._failures = FailureWatch()
         self._decode = lru_cache(1)(SiteFacts.decode)  # the peer's report rarely changes
         self._observe_access(0.0)  # the rules at the start are no recent change
         self._file_systems: tuple[FileSystemFacts, ...] = ()
+        self._peer_volumes: tuple[str, ...] = ()
 
         self._tasks = BackgroundTasks("health")
         self._reads = ReadWatch(self._tasks)
@@ -398,6 +401,7 @@ class HealthMonitor:
             blocked = {volume.name for volume in self._volumes.values() if _is_blocked(volume)}
             self._history.add_disk_sample(blocked)
             self._writes.sample(self._volumes.units.values(), time.monotonic())
+            self._failures.sample(self._volumes.units.values(), time.monotonic(), time.time())
             self._reads.sample(self._volumes.values())
 
             activity = self._observe_activity()
@@ -421,7 +425,8 @@ class HealthMonitor:
         roles = [unit.gateway.role for unit in served.units.values() if unit.gateway is not None]
         failed = [volume.name for volume in served.values() if _has_lost_writes(volume)]
         dead = list(filter(None, map(served.dead_stores.get_problem, served)))
-        local = served.config, self._events.local.cursor, roles, failed, dead, self._reads.failures.copy()
+        hosts = self._failures.failures, self._portal.login_refusals.list_refused_hosts(time.monotonic())
+        local = served.config, self._events.local.cursor, roles, failed, dead, self._reads.failures.copy(), hosts
         if (peer := self._remote.peer) is None:
             return local
         records = [each.replica.record for each in peer.controls.values()]
@@ -472,7 +477,8 @@ class HealthMonitor:
             if paths := [*files, *(path for _, path in directories), *filter(None, [state_dir])]:
                 with suppress(StoreUnresponsive):
                     measure = partial(measure_file_systems, state_dir, files, directories, read_only)
-                    found += await access_store(paths[0], measure)
+                    volumes = tuple(name for name, store in stores.get(disk, {}).items() if not store.is_device)
+                    found += (replace(each, volumes=volumes) for each in await access_store(paths[0], measure))
         return tuple(found)
 
     def _gather(self, peer_facts: SiteFacts | None, luns: Collection[int] | None = None) -> SiteFacts:
@@ -496,10 +502,14 @@ class HealthMonitor:
             vault=remote.vault,
             unavailable_addresses=tuple(list_unavailable_addresses(remote.sockets, config)),
             unstable_hosts=tuple(self._session_losses.list_unstable_hosts(time.monotonic())),
+            refused_hosts=tuple(self._portal.login_refusals.list_refused_hosts(time.monotonic())),
+            outdated_chap_hosts=tuple(sorted(self._portal.list_old_secret_hosts())),
         )
 
         if (peer := remote.peer) is None:
             return facts
+        if peer_facts is not None:
+            self._peer_volumes = tuple(each.name for each in peer_facts.volumes if not each.pair)
         return replace(
             facts,
             access=self._observe_access(now),
@@ -580,6 +590,8 @@ class HealthMonitor:
             has_failing_writes=not pair and _has_failing_writes(store),
             read_failure=None if volume is None else self._reads.failures.get(volume),
             foreign_write_at=None if volume is None else volume.foreign_write_at,
+            host_failures=self._failures.failures.get(unit.lun, ()),
+            erase_problem="" if unit.operation is None else unit.operation.describe_failure(),
         )
         return facts if control is None else self._add_pair_facts(facts, unit, control, now)
 
@@ -734,6 +746,7 @@ class HealthMonitor:
             is_rekey_overdue=self._is_rekey_overdue(now),
             is_target_shared=peer.shared_target.is_shared,
             has_peer_stopped=link.has_peer_stopped,
+            peer_volumes=self._peer_volumes,
         )
 
     def _is_rekey_overdue(self, now: float) -> bool:

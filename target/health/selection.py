@@ -41,8 +41,9 @@ def select_volumes(health: Health, selection: Iterable[str]) -> Health:
     schedules = tuple(each for each in health.schedules if each.status.name not in hidden)
     groups = {volume.group for volume in volumes}
     clusters = tuple(each for each in health.clusters if each.group in groups)
+    sites = tuple(replace(site, other_volumes=()) for site in health.sites)
     return add_headline(
-        Health(findings=tuple(findings), sites=health.sites, volumes=volumes, schedules=schedules, clusters=clusters)
+        Health(findings=tuple(findings), sites=sites, volumes=volumes, schedules=schedules, clusters=clusters)
     )
 
 

@@ -39,6 +39,10 @@ class AccessRule:
         """The initiator name of the host's own shim, which logs in under this rule too, or ""."""
         return "" if self.mask is None else self.mask.shim
 
+    @property
+    def is_pattern(self) -> bool:
+        return not _PATTERN_CHARACTERS.isdisjoint(self.initiator)
+
     def matches(self, name: str, address: IPv4Address | IPv6Address | None) -> bool:
         return self.matches_address(address) and self.matches_name(name)
 

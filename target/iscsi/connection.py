@@ -19,6 +19,7 @@ from storage_model.standards.iscsi_pdu import (
     AsyncEvent,
     AsyncMessagePdu,
     DataOutPdu,
+    LoginStatus,
     LogoutReason,
     LogoutRequestPdu,
     LogoutResponse,
@@ -175,6 +176,11 @@ class Connection:
         """The CHAP user that the initiator authenticated as, or "" if CHAP is not required. Valid after login."""
         chap = self._login.rule.chap
         return "" if chap is None else chap.user
+
+    @property
+    def is_known_host_refused(self) -> bool:
+        """Whether the login has failed its authentication, under a name that its access rule spells out."""
+        return self._login_phase.status is LoginStatus.AUTHENTICATION_FAILURE and not self._login.rule.is_pattern
 
     @property
     def has_old_secret(self) -> bool:

@@ -8,7 +8,8 @@ from functools import partial
 from pathlib import Path
 from time import monotonic
 
-from storage_model.nexus import ITNexus
+from storage_model.event_marks import EventMarks
+from storage_model.nexus import ITNexus, normalise_name
 from storage_model.options.address import Address, parse_address
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
 from storage_model.process.input_throttle import InputThrottle
@@ -20,6 +21,7 @@ from storage_model.protocol.pair_status import PairStatus
 from target.iscsi.access import AccessControl, AccessRule
 from target.iscsi.events import Limits, ScsiTarget, TargetDescription
 from target.iscsi.fast_path import ResponseBuffer
+from target.iscsi.login_refusals import REFUSAL_CAUSE, LoginRefusals
 from target.iscsi.outstanding_commands import BufferUsage
 from target.iscsi.portal_groups import PortalGroup, target_addresses
 from target.iscsi.portal_hooks import PortalHooks
@@ -111,6 +113,7 @@ class IscsiPortal:
         """The group tags of this target's portals at another array, by address. SendTargets reports them last."""
         self.sessions: SessionTable[PortalConnection] = SessionTable()
         self.session_losses = SessionLosses()
+        self.login_refusals = LoginRefusals()
         self._servers: list[asyncio.Server] = []
         self._listeners: dict[ListeningSocket, int] = {}  # the portal group tag of each
         self._unix_socket: Path | None = None
@@ -348,10 +351,28 @@ class IscsiPortal:
 
     def record_login(self, nexus: ITNexus, *, ends_open_session: bool) -> None:
         """Count the login if it replaces a lost session, and log the host once that keeps happening."""
+        self.login_refusals.record_login(normalise_name(nexus.initiator_name))
         if not is_host_name(nexus.initiator_name):
             return
         if self.session_losses.record_login(nexus, monotonic(), ends_open_session=ends_open_session):
             _event_log.warning("host %s: keeps losing its session; %s", nexus.initiator_name, LIKELY_CAUSES)
+
+    def record_lost_session(self, initiator_name: str, address: str, cause: str) -> None:
+        """Log a host's session that has ended without a logout."""
+        if is_host_name(initiator_name) and self._session_log.should_log(address):
+            brief = f"lost a session: {cause}"
+            marks = EventMarks(object_type="host", object_name=initiator_name, brief=brief, is_attempt=True)
+            _event_log.info("host %s: lost its session from %s: %s", initiator_name, address, cause, extra=marks)
+
+    def list_old_secret_hosts(self) -> set[str]:
+        """Return the initiators that have logged in with a CHAP secret that has been replaced since."""
+        return {each.nexus.initiator_name for each in self.logged_in if each.nexus and each.has_old_secret}
+
+    def record_refusal(self, initiator_name: str, address: str) -> None:
+        """Count a known host's failed authentication, and log the first of a series."""
+        name = normalise_name(initiator_name)
+        if self.login_refusals.record_refusal(name, monotonic()):
+            _event_log.warning("host %s: login from %s refused: %s", name, address, REFUSAL_CAUSE)
 
     def remove_connection(self, connection: PortalConnection) -> None:
         """Unregister a closed connection and release its share of the connection limits."""

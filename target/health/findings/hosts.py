@@ -1,13 +1,17 @@
-"""The findings on hosts that cannot write, or that would lose a volume with one site although it fails over."""
+"""The findings on hosts that cannot log in, read or write, or that would lose a volume with one site."""
 
 from collections.abc import Collection, Iterator, Sequence
 from fnmatch import fnmatchcase
 
+from storage_model.protocol.pair_cdb import is_host_name
+from storage_model.standards.scsi_sense_codes import format_sense
 from target.api.advice import Fix
 from target.api.commands.hosts import format_setup_line
-from target.api.health_report import Finding, Kind
+from target.api.health_report import Finding, Kind, Level
 from target.api.site_facts import SLOW_WRITE_SECONDS, AccessFacts, Service, SiteFacts, VolumeFacts, WriteState
+from target.health.findings.service import is_unreadable
 from target.health.findings.volume_view import VolumeView
+from target.iscsi.login_refusals import REFUSAL_CAUSE
 
 
 def check_writes(view: VolumeView) -> Iterator[Finding]:
@@ -17,7 +21,8 @@ def check_writes(view: VolumeView) -> Iterator[Finding]:
         replicas.append((view.peer, view.remote, view.site, view.volume))
 
     for site, volume, other_site, other_volume in replicas:
-        if volume.has_failing_writes and not volume.store_problem:  # a dead store has its own finding
+        has_own_finding = volume.store_problem or any(each.is_write for each in volume.host_failures)
+        if volume.has_failing_writes and not has_own_finding:
             cause = "the disk has failed the latest write, but has lost no acknowledged one"
             yield view.report(Kind.HOST_CANNOT_WRITE, f"writes fail at {site}", cause, site=site)
         if volume.service is not Service.HELD:  # a failover has its own findings
@@ -35,6 +40,37 @@ def check_writes(view: VolumeView) -> Iterator[Finding]:
                 cause = f"its writes reach only {site}, and the primary is at {other_site}"
                 fix = _suggest_login(view, name, other_site)
                 yield view.report(Kind.HOST_CANNOT_WRITE, f"{name} cannot write", cause, fix, site=site)
+
+
+def check_failures(view: VolumeView) -> Iterator[Finding]:
+    """Yield a finding for each host whose reads or writes keep failing, unless that of the volume says so already."""
+    for site, volume in (view.site, view.volume), (view.peer, view.remote):
+        if volume is None or volume.service is not Service.READ_WRITE or is_unreadable(view, volume):
+            continue
+        is_served_here = volume is not view.volume and view.volume.service is Service.READ_WRITE
+
+        for each in volume.host_failures:
+            if not each.is_write and volume.read_failure is not None:
+                continue
+            kind, commands = (Kind.HOST_CANNOT_WRITE, "writes") if each.is_write else (Kind.HOST_CANNOT_READ, "reads")
+            text = f"{'some' if each.is_partial else 'the'} {commands} of {each.host} fail at {site}"
+            level = Level.AT_RISK if each.is_partial or is_served_here else Level.NO_SERVICE
+            cause = format_sense(each.sense_key, each.asc_ascq)
+            yield view.report(kind, text, cause, site=site, since=each.since, level=level)
+
+
+def check_logins(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
+    """Yield a finding for each host that is refused, or will be at its next login. A cluster has its own for that."""
+    nodes = {host.name for site in sites for volume in site.volumes for host in volume.quorum_hosts if host.needs_shim}
+    for site in sites:
+        for host in site.refused_hosts:
+            detail = f"{REFUSAL_CAUSE}, or another machine uses its name"
+            yield Finding(Kind.LOGIN_REFUSED, host, f"cannot log in at {site.name}", detail, site=site.name)
+
+    for host in dict.fromkeys(host for site in sites for host in site.outdated_chap_hosts):
+        if host not in nodes and is_host_name(host):
+            detail = "give it the new one, and log it in again, or its next reconnection will fail"
+            yield Finding(Kind.OLD_SECRET, host, "is logged in with an old CHAP secret", detail)
 
 
 def _suggest_login(view: VolumeView, host: str, site: str) -> Fix:

@@ -170,14 +170,13 @@ def _describe_age(status: ScheduleStatus, now: float) -> str:
 
 
 def _report_failure(site: str, status: ScheduleStatus) -> Finding:
+    """Return a finding without a command. The problem has the advice for its cause, and the schedule retries itself."""
     text = f"the snapshot schedule fails at {site}"
-    fixes: list[Fix] = []
     if status.kind is ScheduleKind.BACKUP and status.is_active:
         text = f"the backup from {site} to {status.vault} fails"
-        fixes.append(Fix.of("To retry now", advise("backup run", status.name)))
     elif status.kind is ScheduleKind.BACKUP:
         text = f"{site} could not continue the backups after a failover"
-    return Finding(Kind.SCHEDULE_FAILED, status.name, text, status.problem, site=site, fixes=tuple(fixes))
+    return Finding(Kind.SCHEDULE_FAILED, status.name, text, status.problem, site=site)
 
 
 def _report_newer(site: str, status: ScheduleStatus, *, is_diverged: bool) -> Finding:

@@ -306,6 +306,10 @@ def check_disks(view: VolumeView) -> Iterator[Finding]:
         if volume.read_failure is not None and not is_explained:
             yield _report_read_failure(view, site, volume, volume.read_failure)
 
+        if volume.erase_problem:
+            text = f"{_REFUSALS[Service.REFUSED]} at {site}"
+            yield view.report(Kind.NOT_SERVED, text, volume.erase_problem, site=site, level=Level.NO_SERVICE)
+
         if volume.is_file_deleted:
             yield _report_deleted_file(view, site)
 
@@ -319,6 +323,8 @@ def check_disks(view: VolumeView) -> Iterator[Finding]:
 
 def is_unreadable(view: VolumeView, volume: VolumeFacts) -> bool:
     """Return True if ``volume``, of either site, admits hosts but fails their reads."""
+    if volume.erase_problem:
+        return True
     state = PairState.SMPL if view.status is None else view.status.replication_state
     is_gone = bool(volume.store_problem) and state is PairState.SMPL
     do_reads_fail = volume.read_failure is not None and volume.read_failure.is_whole_disk

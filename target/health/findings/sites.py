@@ -67,7 +67,7 @@ def check_site(site: SiteFacts) -> Iterator[Finding]:
         yield Finding(Kind.OFFLINE, name, message, site=name)
 
     for each in site.file_systems:
-        if risk := _describe_space_risk(site, each):
+        if risk := describe_space_risk(site, each):
             text = f"{each.path} has only {format_bytes(each.free_bytes)} free, of {format_bytes(each.total_bytes)}"
             fixes = suggest_freeing_space(site, each)
             yield Finding(Kind.LOW_SPACE, name, text, risk, site=name, fixes=fixes)
@@ -191,7 +191,7 @@ def check_rekey(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
         yield Finding(Kind.NOT_APPLIED, "link", "pairvol site rekey link has not finished", detail, fixes=(fix,))
 
 
-def _describe_space_risk(site: SiteFacts, file_system: FileSystemFacts) -> str:
+def describe_space_risk(site: SiteFacts, file_system: FileSystemFacts) -> str:
     """Return the advice and the consequences for a file system that is low on space, or "" if it is not low."""
     reserve_bytes = compute_reserve_bytes(file_system.total_bytes)
     is_reached = file_system.free_bytes < reserve_bytes
@@ -269,16 +269,13 @@ def check_link(local: SiteFacts) -> Iterator[Finding]:
         return
 
     # Nothing shows whether a stopped peer has started again behind a cut link.
-    if link.has_peer_stopped and is_serving:
-        detail = "start its array, or check the link if that runs" + (link.down_reason and f" ({link.down_reason})")
-        yield Finding(Kind.LINK_DOWN, peer, "stopped", detail, link.since, site=peer)
-        return
-
-    text = "stopped" if link.has_peer_stopped else "no answer"
-    detail = "it has not connected since; " if link.has_peer_stopped else ""
-    detail += f"it may be down, or {'cut off' if is_serving else 'serving alone'}"
-    detail += link.down_reason and f" ({link.down_reason})"
-    yield Finding(Kind.LINK_DOWN, peer, text, detail, link.since, site=peer, fixes=fixes)
+    reason = link.down_reason and f" ({link.down_reason})"
+    if link.has_peer_stopped:
+        detail = "start its array, or check the link if that runs" + ("" if is_serving else ", and may continue alone")
+        yield Finding(Kind.LINK_DOWN, peer, "stopped", detail + reason, link.since, site=peer)
+    else:
+        detail = f"it may be down, or {'cut off' if is_serving else 'may continue alone'}"
+        yield Finding(Kind.LINK_DOWN, peer, "no answer", detail + reason, link.since, site=peer, fixes=fixes)
 
 
 def check_versions(local: SiteFacts) -> Iterator[Finding]:

@@ -280,6 +280,10 @@ class BackgroundOperation:
         await lu.throttle(length)
         return length
 
+    def describe_failure(self) -> str:
+        """Return the failure of the operation with its consequence, or "" if it has not failed."""
+        return f"{self.operation.method.label} has failed; {self._recovery_hint}" if self.has_failed else ""
+
     @property
     def _recovery_hint(self) -> str:
         command = "SANITIZE" if self.operation.is_sanitize else "FORMAT UNIT"

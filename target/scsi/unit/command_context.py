@@ -36,6 +36,8 @@ class CommandServer(Protocol):
 
     clock: Callable[[], float]
     """Returns monotonic seconds."""
+    should_log: Callable[[str], bool]
+    """Returns False if the initiator of this name has exceeded the rate limit of the log."""
 
     @property
     def nexuses(self) -> NexusTable: ...

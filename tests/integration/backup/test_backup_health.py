@@ -57,7 +57,8 @@ async def test_all_sites_show_progress_and_age_and_failures_clear(installation: 
     await oslo.manage("backup expect", name="shop", every=RARELY, force=True)
     for site in (oslo, paris):
         await wait_for_health(site, lambda health: health.schedules and RARELY in health.schedules[0].settings_text)
-    assert "shop: a backup every 366d to oslo; the newest recovery point is" in (await berlin.cli("health")).output
+    assert "shop: a backup every 366d to oslo; the newest recovery point is" in (await berlin.cli("status")).output
+    assert "a backup every" not in (await berlin.cli("health")).output
 
     await oslo.kill()
     with pytest.raises(UserError) as outage:

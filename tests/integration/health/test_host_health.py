@@ -1,92 +1,121 @@
-"""The health of hosts that have an active/active volume at one site only. Both arrays run in the test's process."""
+"""Health and events for the failures that hosts experience, through the commands."""
 
-from dataclasses import replace
-from pathlib import Path
+import os
+import re
 
 import pytest
 
-from initiator_shim.pair_client import send_pair_control
-from storage_model.nexus import ITNexus
-from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
-from target.api.health_report import Kind
-from target.array.array import Array
-from target.configuration.config import ArrayConfig
-from target.health import monitor as health
-from target.iscsi.access import AccessRule
-from target.scsi.unit.lun_mask import LunMask
-from target.scsi.unit.task import ScsiTask
-from target.testing.harness.processes import free_port
+from initiator_shim.initiator.transport import IscsiSession
+from pairvol.testing import LoginRefused
+from target.testing.harness.processes import running
 from target.testing.harness.waiting import wait_until
-from tests.support.array_reload import started_array
-from tests.support.cdbs import TEST_UNIT_READY
-from tests.support.configuration import parse_config
-from tests.support.management import connect_admin
+from tests.support.backups import scribble, small_file_system
+from tests.support.cdbs import RESERVE_6, TEST_UNIT_READY, write_cdb
+from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 
-pytestmark = pytest.mark.slow
-
-NODE = ITNexus("iqn.2026-11.org.example:node", bytes(6))
-SITE = """
-array = {{ site = "{site}", serial = "{serial}", portals = ["127.0.0.1:0"], state_dir = "{state}" }}
-volumes = [{{ name = "db", size = "1MiB", file = "{state}/db.img" }}]
-pairs = [{{ name = "db", volume = "db", active_active = true }}]
-[remote_copy]
-listen = "127.0.0.1:{port}"
-peer = "127.0.0.1:{peer[port]}"
-peer_serial = "{peer[serial]}"
-peer_site = "{peer[site]}"
-"""
+pytestmark = pytest.mark.sample("none")
 
 
-def configure_sites(directory: Path) -> list[ArrayConfig]:
-    serials = {"berlin": 30095, "paris": 30096}
-    sites = [{"site": site, "serial": serial, "port": free_port()} for site, serial in serials.items()]
-    texts = (SITE.format(**own, state=directory / str(own["site"]), peer=peer) for own, peer in (sites, sites[::-1]))
-    return [parse_config(text, "site.toml") for text in texts]
+async def until_shown(site, command, pattern):
+    async def find():
+        output = (await site.cli(command)).output
+        return re.search(pattern, output) and output
+
+    return await wait_until(find, within=60, what=pattern)
 
 
-def get_peer_facts(array: Array) -> bytes:
-    assert array.peer is not None
-    return array.peer.received_facts
+async def log_in(site, name, chap):
+    return await IscsiSession.connect(*site.address, site.iqn, name, timeout=TIMEOUT_SECONDS, chap=chap)
 
 
-async def use_volume(array: Array) -> None:
-    array.server.nexus_established(NODE)
-    await array.server.execute(ScsiTask(NODE, 0, 1, TEST_UNIT_READY, b"", 0))
+@pytest.fixture
+async def berlin(tmp_path):
+    site = ManagedSite(tmp_path, "berlin")
+    site.init()
+    async with running(site):
+        await site.manage("volume add", name="db", size="4M", mode="local")
+        yield site
 
 
-async def until_findings(array: Array, *expected: tuple[Kind, str]) -> None:
-    def list_findings() -> list[tuple[Kind, str]]:
-        kinds = Kind.HOST_AT_ONE_SITE, Kind.HOST_NOT_ADMITTED, Kind.COPYING, Kind.NOT_CREATED
-        return [(each.kind, each.site) for each in array.health().findings if each.kind in kinds]
+async def test_host_with_a_replaced_secret_is_named_before_and_after_its_refusal(berlin):
+    host = await berlin.add_host("node1", ["db"])
+    session = await log_in(berlin, host.iqn, host.chap)
+    rotated = await berlin.manage("host set", name=host.iqn, new_secret=True, force=True)
+    await until_shown(berlin, "health", f"^AT RISK: {host.iqn}: is logged in with an old CHAP secret")
+    await session.logout()
 
-    await wait_until(lambda: list_findings() == list(expected), within=20, what=f"the findings {expected}")
+    for name in [host.iqn, "iqn.2026-11.org.example:stranger"] * 4:
+        with pytest.raises(LoginRefused):
+            await log_in(berlin, name, host.chap)
+    report = await until_shown(berlin, "health", f"^AT RISK: {host.iqn}: cannot log in at berlin")
+    events = (await berlin.cli("events")).output
+    assert events.count("login from 127.0.0.1 refused") == 1 and "stranger" not in report + events
+
+    chap = type(host.chap)(host.chap.user, type(host.chap.secret)(rotated["chap"]["secret"].encode()))
+    await (await log_in(berlin, host.iqn, chap)).logout()
+    await until_shown(berlin, "health", "^HEALTHY")
 
 
-async def test_host_without_failover_is_reported_after_a_delay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(health, "SAMPLE_SECONDS", 0.02)
-    monkeypatch.setattr(health, "ACCESS_CHANGE_SECONDS", 30.0)
-    at_berlin, at_paris = configure_sites(tmp_path)
-    async with started_array(at_berlin) as berlin, started_array(at_paris) as paris:
-        controls = [*berlin.volumes.list_controls(["db"]), *paris.volumes.list_controls(["db"])]
-        await wait_until(lambda: all(each.replica.is_connected for each in controls), what="the link")
-        session = await connect_admin(tmp_path / "berlin")
-        await send_pair_control(session, 0, PairControlOut(PairOut.CREATE, PairOption.NO_COPY), b"", 20)
+async def test_reserve_and_lost_session_are_one_event_each_but_a_logout_is_none(berlin):
+    hosts = [await berlin.add_host(name, ["db"]) for name in ("node1", "node2")]
+    lost, orderly = [await log_in(berlin, host.iqn, host.chap) for host in hosts]
+    await lost.execute(0, TEST_UNIT_READY)  # a unit attention
+    for _ in range(3):
+        assert (await lost.execute(0, RESERVE_6)).status == 0
+
+    async def have_lasted():
+        report = (await berlin.manage("status", verbose=True))["array"]
+        return all(report["now"] - each["since"] > 2 for each in report["sessions"])
+
+    await wait_until(have_lasted, within=60, what="sessions that are older than a tool's")
+    await orderly.logout()
+    lost.close()
+    events = await until_shown(berlin, "events", "node1: lost a session: it has not logged out\n")
+    assert events.count("lost a session") == events.count("volume db: node1 reserved it (RESERVE)\n") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("require_root")
+async def test_full_disk_of_a_replica_is_one_finding_without_a_resync(tmp_path):
+    disk = tmp_path / "disk"
+    async with small_file_system(disk), ManagedSites(tmp_path, has_witness=False) as sites:
+        await sites.paris.cli("site", "set", "--store", str(disk))
+        await sites.berlin.manage("volume add", name="db", size="16M", mode="active/passive")
+        space = os.statvfs(disk)
+        (disk / "ballast").write_bytes(bytes(space.f_bavail * space.f_frsize))
+        await scribble(sites.berlin, "db", 0, 1 << 20)
+
+        report = await until_shown(sites.berlin, "health", "has only 0 B free.*this affects db .stale")
+        assert len(report.splitlines()) == 2 and re.match(f"AT RISK since .*: paris: {disk} has only 0 B", report), (
+            report
+        )
+        assert "space" in (events := (await sites.berlin.cli("events", "db")).output) and "disconnected" not in events
+
+        (disk / "ballast").unlink()
+        await until_shown(sites.berlin, "health", "^HEALTHY")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("require_root")
+async def test_writes_that_a_snapshot_keeps_failing_are_no_service(berlin, tmp_path):
+    disk = tmp_path / "disk"
+    async with small_file_system(disk):
+        await berlin.manage("volume add", name="logs", size="4M", file=str(disk / "logs.img"), mode="local")
+        await scribble(berlin, "logs")
+        await berlin.manage("snapshot create", name="logs", snapshot="forgotten")
+        await scribble(berlin, "logs", 1 << 20)
+        space = os.statvfs(disk)
+        (disk / "ballast").write_bytes(bytes(space.f_bavail * space.f_frsize))
+        host = await berlin.add_host("node1", ["logs"])
+        session = await log_in(berlin, host.iqn, host.chap)
+
+        async def write_and_find(start):
+            await session.execute(1, write_cdb(0), bytes(512))
+            output = (await berlin.cli("health")).output
+            return output.startswith(start) and output
+
+        report = await wait_until(lambda: write_and_find("NO SERVICE"), within=60, what="the alarm")
+        assert f"this affects logs (the writes of {host.iqn} fail at berlin)" in report
+        (disk / "ballast").unlink()
+        await wait_until(lambda: write_and_find("HEALTHY"), within=60, what="the end of the alarm")
         await session.logout()
-        await use_volume(berlin)
-        await wait_until(lambda: NODE.initiator_name.encode() in get_peer_facts(paris), what="the report of the host")
-        await until_findings(paris)
-        monkeypatch.setattr(health, "SECOND_LOGIN_SECONDS", 0.0)
-        await until_findings(paris, (Kind.HOST_AT_ONE_SITE, "paris"))
-        await use_volume(paris)
-        await until_findings(paris)
-        await berlin.server.nexus_lost(NODE)
-        await until_findings(berlin, (Kind.HOST_AT_ONE_SITE, "berlin"))
-
-        await paris.server.nexus_lost(NODE)
-        rule = AccessRule(NODE.initiator_name, mask=LunMask(frozenset({0})))
-        paris.portal.access.rules = (replace(rule, mask=LunMask(frozenset())),)
-        berlin.portal.access.rules = (rule,)
-        await wait_until(lambda: b'"access":[' not in get_peer_facts(berlin), what="the report of the change")
-        await until_findings(berlin)
-        monkeypatch.setattr(health, "ACCESS_CHANGE_SECONDS", 0.0)
-        await until_findings(berlin, (Kind.HOST_NOT_ADMITTED, "paris"))

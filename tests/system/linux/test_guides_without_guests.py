@@ -41,8 +41,8 @@ class GuideReader(GuideMachines):
         for command in list_commands(heading):
             await self.run(command)
 
-    async def until_health(self, site: str, phrase: str) -> None:
-        await wait_for_output(partial(self.arrays[site].run, "pairvol health"), re.escape(phrase), within=90)
+    async def until_health(self, site: str, phrase: str, command: str = "health") -> None:
+        await wait_for_output(partial(self.arrays[site].run, f"pairvol {command}"), re.escape(phrase), within=90)
 
     async def run_io(self, site: str, lun: int, operation: str) -> None:
         """Run a command of qemu-io as node1, which logs in without CHAP."""
@@ -108,7 +108,7 @@ async def test_backup_is_monitored_rehearsed_thinned_out_and_ended(sites: GuideR
     await sites.follow("Set up two sites")
     await sites.run_io("berlin", 0, "write -P 8 0 1M")
     await sites.follow("Back up to a vault")
-    await sites.until_health("oslo", "the newest recovery point is")
+    await sites.until_health("oslo", "the newest recovery point is", "status")
     await sites.follow("Monitor the backups")
     await sites.run(Command("berlin", "pairvol backup add shop --every 1d"))  # so that the next write stays unsent
     await sites.run(Command("berlin", "pairvol backup run shop"))

@@ -110,7 +110,7 @@ def test_loss_of_peer_and_witness_is_no_service_with_a_conditional_takeover() ->
     assert health.level.number == 2
     assert [line.replace("2020-01-02 ", "") for line in format_health(health)] == [
         "NO SERVICE at paris since 03:12:09: berlin: no answer; not served: db",
-        "  berlin    no answer since 03:12:07; it may be down, or serving alone",
+        "  berlin    no answer since 03:12:07; it may be down, or may continue alone",
         "  witness   192.0.2.9:2379 has refused connections since 01:40:00",
         "  db        hosts are refused at paris since 03:12:09;"
         " this replica may be stale, if berlin has continued alone",
