@@ -18,21 +18,24 @@ from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.named_commands import build_command
 from storage_model.options.address import Address
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, name_shim
+from storage_model.standards.scsi_task import TaskFunction
 from target.management.services.web.load_history import SAMPLE_SECONDS
 from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.processes import free_port, running
 from target.testing.harness.waiting import wait_until
-from tests.support.backups import RARELY, scribble
+from tests.support.backups import RARELY, find_volume, scribble
 from tests.support.browser import DEADLINE_SECONDS, Browser, open_browser
 from tests.support.cdbs import RESERVE_6, write_cdb
 from tests.support.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from tests.support.management import manage
-from tests.support.quorum_sites import quorum_sites, send
+from tests.support.quorum_sites import QUORUM_LUN, quorum_sites, send
 from tests.system.linux.network import Namespace
 
 VIEWS = {"wide": (1200, "light"), "narrow": (360, "dark")}
-NARROW_SITUATIONS = "witness-down", "no-service", "copy", "snapshots", "nodes"
+NARROW_SITUATIONS = "witness-down", "no-service", "copy", "snapshots", "nodes", "hosts"
 """Without screenshots, each situation is checked in only one view, because axe-core takes a second."""
+_CUT_OFF_TABLES = """[...document.querySelectorAll(".scroll")]
+    .filter(box => box.scrollWidth > box.clientWidth).map(box => box.firstElementChild.id)"""
 _HEIGHTS = "[...document.querySelectorAll('#volume-plots path.second')].map(path => path.getBBox().y)"
 
 
@@ -54,6 +57,7 @@ async def check_page(browser: Browser, situation: str, colour: str, *phrases: st
             await asyncio.to_thread(Path(directory, f"{situation}-{view}.png").write_bytes, image)
         assert await browser.find_accessibility_violations() == [], (situation, view)
         assert await browser.evaluate("document.documentElement.scrollWidth") <= width, (situation, view)
+        assert await browser.evaluate(_CUT_OFF_TABLES) == [], (situation, view)
 
 
 async def add_and_log_in(site: ManagedSite, name: str, volumes: list[str]) -> IscsiSession:
@@ -115,9 +119,13 @@ async def test_page_and_metrics_show_whether_a_node_could_take_over(tmp_path: Pa
         await check_page(browser, "nodes", "warning", "Cluster nodes", "Storage ready", "no: it is not logged in")
         assert f"{sample} 0.0" in await browser.evaluate(metrics)
 
-        await standby.log_in()
-        await browser.until_shown("#health.good", "standby yes")
+        challenger = await standby.log_in()
+        await browser.until_shown("#health.good", "standby yes", "owned by node1")
         assert f"{sample} 1.0" in await browser.evaluate(metrics)
+
+        await challenger.task_management(TaskFunction.LOGICAL_UNIT_RESET, QUORUM_LUN, timeout=TIMEOUT_SECONDS)
+        await browser.until_shown("#volumes", "the next RESERVE wins; only node1 may still write")
+        assert not re.search("no owner|owned by", await browser.evaluate("volumes.innerText"))
 
 
 @pytest.mark.slow
@@ -165,7 +173,7 @@ async def test_page_shows_the_space_and_the_load_of_a_volume_and_the_link(tmp_pa
         heights = await browser.evaluate(_HEIGHTS)
         assert len(heights) == 3 and all(0 <= y < 99 for y in heights), "each plot has a point above its baseline"
         await check_page(browser, "load", "good", "IOPS", "Throughput", "Latency", "Replication link")
-        await browser.until_shown("#host-io tbody tr", "node1 berlin db – 24 commands, 3 MiB")
+        await browser.until_shown("#host-io tbody tr", "node1 berlin db – idle (24 commands, 3 MiB)")
         latencies = await browser.evaluate("latencies.innerText")
         for row in ("link, round trip: ", "commands at berlin\t", "disk at berlin\t", "disk at paris\t"):
             assert re.search(rf"{row}.*\([\d.]+\s[µm]?s\)", latencies), latencies
@@ -342,3 +350,39 @@ async def test_events_stay_in_place_and_the_warning_about_old_data_stays_in_view
         await browser.until_shown("#outdated:not([hidden])", "this page shows the state of")
         await browser.evaluate("scrollTo(0, document.body.scrollHeight)")
         assert await browser.evaluate("scrollY > 0 && document.elementFromPoint(600, 5).id") == "outdated"
+
+
+@pytest.mark.slow
+async def test_page_has_many_hosts_and_the_local_volume_of_the_other_site(tmp_path, browser):
+    address = f"127.0.0.1:{free_port()}"
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        berlin, paris = sites.berlin, sites.paris
+        await berlin.manage("site set --http", address=address)
+        await sites.add_pair("db", mode="active/passive")
+        await paris.manage("volume add", name="wiki", size="4M", mode="local")
+        twins = "iqn.2026-11.org.example:twin", "iqn.2026-11.com.example:twin"
+        for name in (*twins, *(f"iqn.1993-08.org.debian:01:8f3a2b7c9d{number:02x}" for number in range(10))):
+            await berlin.manage("host add", name=name, volumes=["db"])
+        busy = await add_and_log_in(paris, "01:8f3a2b7c9dff", ["wiki"])
+        lun = (await find_volume(paris, "wiki"))["lun"]
+
+        await browser.call("Page.navigate", url=f"http://{address}/")
+        await browser.until_shown("#health.good", "2 volumes", "13 hosts", *twins)
+        await browser.evaluate("list = document.querySelector('.hosts'); list.focus(); list.scrollTop = 40")
+
+        async def write_and_find_rate():
+            await busy.execute(lun, write_cdb(0), bytes(512))
+            table = await browser.evaluate("document.querySelector('#host-io').innerText")
+            return re.search(r"01:8f3a2b7c9dff\s+paris\s+wiki\s+–\s+[\d.,]+ commands/s", table)
+
+        await wait_until(write_and_find_rate, within=DEADLINE_SECONDS, what="the host's rate")
+        await berlin.manage("host add", name="iqn.2026-11.org.example:late", volumes=["db"])
+        await browser.until_shown("#sites", "late not logged in")
+        assert await browser.evaluate("[document.activeElement === list, list.scrollTop]") == [True, 40]
+        await check_page(browser, "hosts", "good", "idle")
+
+        await paris.kill()
+        await browser.call("Page.reload")
+        await browser.until_shown("#health.warning", "No answer since", "unavailable")
+        assert "unavailable" in (await read_volume_rows(browser))["wiki"]
+        busy.close()
