@@ -89,7 +89,8 @@ async def test_full_disk_of_a_replica_is_one_finding_without_a_resync(tmp_path):
         assert len(report.splitlines()) == 2 and re.match(f"AT RISK since .*: paris: {disk} has only 0 B", report), (
             report
         )
-        assert "space" in (events := (await sites.berlin.cli("events", "db")).output) and "disconnected" not in events
+        events = (await sites.berlin.cli("events", "db")).output
+        assert "failed a mirrored write (space exhausted)" in events and "disconnected" not in events, events
 
         (disk / "ballast").unlink()
         await until_shown(sites.berlin, "health", "^HEALTHY")

@@ -127,7 +127,7 @@ async def test_failed_copy_of_the_added_range_is_retried_without_suspending_the_
     await grow_both(active_active)
     await a.disk.volume.write(OLD, block("kept"))
     b.disk.volume.fail("write", at=OLD)
-    await wait_until(lambda: "MEDIUM_FAILURE" in a.control.growth.problem, what="the failure")
+    await wait_until(lambda: "medium failure" in a.control.growth.problem, what="the failure")
     assert served(a) == OLD and await write(b, 0, "still mirrored") and a.replica.is_failover_ready
     b.disk.volume.repair()
     await until_served(active_active, NEW)
