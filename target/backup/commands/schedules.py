@@ -16,7 +16,7 @@ from target.api.plan import Loss, LossKind, Plan
 from target.api.progress import Progress
 from target.api.schedule_status import ScheduleKind
 from target.array.snapshot_operations import check_consistent
-from target.backup.data_path.transport import VaultClient
+from target.backup.data_path.transport import TOKEN_REVOKED, VaultClient
 from target.backup.lookup import check_backup_name, connect, explain_no_backup, is_own_vault, require_vault
 from target.backup.model.policy import MAX_HOLDS
 from target.backup.model.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
@@ -67,13 +67,14 @@ async def add_backup(context: Context, request: BackupAddRequest) -> ScheduleRes
     # Test a given token, and find out what the backup would displace at that vault.
     token = VaultToken.decode(backup.token)
     losses: list[Loss] = []
-    old_token = ""
+    others: list[str] = []
     if request.token is not None:
         with VaultClient(token) as vault:  # without the locks, because the vault may be slow
             inventory = await vault.call(LIST, ListRequest(name))
         backup = replace(backup, vault=inventory.site)
         if old is not None and await _is_replaced(VaultToken.decode(old.token), token):
-            old_token = old.token
+            sharing = [other for other, each in backups.items() if each.token == old.token and other != name]
+            others = await _select_continued(context, token, sharing)
         if is_own_vault(context, backup.token):
             text = f"{context.site} is its own vault, so {name} and its backups are lost together"
             losses.append(Loss(LossKind.REDUNDANCY, name, text))
@@ -97,7 +98,6 @@ async def add_backup(context: Context, request: BackupAddRequest) -> ScheduleRes
 
         backup = keep_site(context, name, backup, old)
         is_unchanged = backup == old and entry not in change.catalog.overridden
-        others = [other for other, each in change.catalog.backups.items() if each.token == old_token and other != name]
         actions = [action, *(f"use that token for {other} too" for other in others)]
         await context.present(Plan() if is_unchanged else Plan(tuple(actions), tuple(losses)))
         await change.commit(lambda catalog: _with_token(catalog, others, backup.token).with_backup(name, backup), entry)
@@ -112,7 +112,7 @@ async def add_backup(context: Context, request: BackupAddRequest) -> ScheduleRes
 
 
 async def _is_replaced(old: VaultToken, new: VaultToken) -> bool:
-    """Return True if the vault that has accepted ``new`` has moved away from ``old``, or rejects it."""
+    """Return True if the vault that has accepted ``new`` has moved away from ``old``, or has revoked it."""
     if old == new or old.fingerprint != new.fingerprint:
         return False
     if old.secret == new.secret:
@@ -120,9 +120,19 @@ async def _is_replaced(old: VaultToken, new: VaultToken) -> bool:
     try:
         with VaultClient(replace(old, address=new.address)) as vault:
             await vault.call(LIST, ListRequest())
-    except UserError:
-        return True
+    except UserError as error:
+        return TOKEN_REVOKED in error.problem
     return False
+
+
+async def _select_continued(context: Context, token: VaultToken, names: Sequence[str]) -> list[str]:
+    """Return the backups among ``names`` whose newest point under ``token`` is from this installation.
+
+    Any other would start a new history, or displace that of another source, so it needs a command of its own.
+    """
+    sites = context.site, context.array.config.peer_site_name
+    with VaultClient(token) as vault:
+        return [name for name in names if (await vault.call(LIST, ListRequest(name))).last_site in filter(None, sites)]
 
 
 def _with_token(catalog: Catalog, names: Sequence[str], token: str) -> Catalog:

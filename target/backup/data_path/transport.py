@@ -56,6 +56,7 @@ _MAX_REQUEST_BYTES = (BATCH_REGIONS + 1) * REGION_BYTES
 _MAX_REPLY_BYTES = 256 << 20
 _LENGTH_BYTES = 4
 _REPEATABLE = (SCAN, HASH, READ, WRITE, VERIFY)
+TOKEN_REVOKED = "the token has been revoked"  # noqa: S105 - a message
 _TOKEN_FIX = "pairvol backup vault prints the current token there, for pairvol backup add"  # noqa: S105 - advice
 
 
@@ -291,7 +292,7 @@ class VaultServer:
         """Return the secret of an admitted client. Raises OSError."""
         version, secret = await connection.receive(tuple[int, bytes], _MAX_HELLO_BYTES)
         if not any(hmac.compare_digest(secret, each) for each in self._sources):
-            error = UserError("the token has been revoked", fix=_TOKEN_FIX)
+            error = UserError(TOKEN_REVOKED, fix=_TOKEN_FIX)
         elif version != PROTOCOL_VERSION:
             error = UserError(f"protocol {version} is not supported", fix="upgrade the vault")
         else:

@@ -281,7 +281,7 @@ async def test_restarted_primary_sends_no_stale_point_before_its_tiebreak(instal
         await sites.berlin.manage("backup run", name="shop")
 
 
-async def test_one_command_replaces_a_rotated_token_but_not_one_that_still_works(installation: SitesWithVault) -> None:
+async def test_one_command_replaces_a_rotated_token_but_moves_no_backup_to_another_source(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     for name in ("db", "log"):
         await installation.add_backup(name)
@@ -294,5 +294,6 @@ async def test_one_command_replaces_a_rotated_token_but_not_one_that_still_works
     assert (await berlin.manage("backup run", name="log"))["sent_bytes"] == 0
 
     other = await installation.oslo.manage("backup vault", source="acme")
+    await installation.oslo.manage("backup vault", revoke=True, force=True)
     changed = await berlin.manage("backup add", name="db", token=other["token"])
     assert not any("token" in note for note in changed["notes"])
