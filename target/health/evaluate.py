@@ -159,7 +159,7 @@ def _merge(findings: Iterable[Finding]) -> Iterator[Finding]:
         statement = finding.kind, finding.level, finding.site, finding.text, finding.detail, finding.cause
         groups.setdefault(statement, []).append(finding)
     for group in groups.values():
-        volumes = tuple(name for finding in group for name in finding.volumes)
+        volumes = tuple(dict.fromkeys(name for finding in group for name in finding.volumes))
         fixes = tuple(dict.fromkeys(fix for finding in group for fix in finding.fixes))
         yield replace(group[0], subject=list_names(volumes), since=find_start(group), volumes=volumes, fixes=fixes)
 

@@ -17,9 +17,11 @@ from target.scsi.unit.logical_unit import LogicalUnit
 GRACE_SECONDS = 10.0
 """How long failures must continue before they are reported."""
 RECOVERY_SECONDS = 3.0
-"""The time after the last failure from which a success ends the series."""
+"""The time without a failure that ends the series of a host that has had a success since."""
 EXPIRY_SECONDS = 30.0
 """The time without a failure that ends the series of a host that has stopped trying."""
+_MAX_SERIES = 128
+"""The limit for one unit, because a wildcard rule admits any number of names."""
 
 
 @dataclass(slots=True)
@@ -35,7 +37,8 @@ class _Series:
     succeeded_at: float = -inf
 
     def is_over(self, now: float) -> bool:
-        return self.succeeded_at - self.failed_at >= RECOVERY_SECONDS or now - self.failed_at > EXPIRY_SECONDS
+        has_recovered = self.succeeded_at >= self.failed_at
+        return now - self.failed_at >= (RECOVERY_SECONDS if has_recovered else EXPIRY_SECONDS)
 
     def report(self, io: HostIo) -> HostFailure:
         is_partial = self.succeeded_at > self.failed_at - GRACE_SECONDS
@@ -59,6 +62,12 @@ class FailureWatch:
             if reports := tuple(series[io].report(io) for io in sorted(lasting)):
                 self.failures[lun] = reports
 
+    def forget(self, lun: int) -> None:
+        """Drop the failures of a unit whose own state explains them, so that they do not outlast that state."""
+        self._series.pop(lun, None)
+        if lun in self.failures:  # the monitor compares the old dictionary with the new one
+            self.failures = {other: each for other, each in self.failures.items() if other != lun}
+
     def _sample_unit(self, unit: LogicalUnit, now: float, unix_time: float) -> dict[HostIo, _Series]:
         results = unit.host_results
         series = self._series.get(unit.lun, {})
@@ -69,8 +78,9 @@ class FailureWatch:
             each.command_count = count
 
         for io, sense in results.outages.items():
-            each = series.setdefault(io, _Series(sense, now, now, _count_commands(unit, io), unix_time))
-            each.sense, each.failed_at = sense, now
+            if io in series or len(series) < _MAX_SERIES:
+                each = series.setdefault(io, _Series(sense, now, now, _count_commands(unit, io), unix_time))
+                each.sense, each.failed_at = sense, now
 
         results.outages.clear()
         results.failed_counts.clear()

@@ -593,7 +593,13 @@ class HealthMonitor:
             host_failures=self._failures.failures.get(unit.lun, ()),
             erase_problem="" if unit.operation is None else unit.operation.describe_failure(),
         )
-        return facts if control is None else self._add_pair_facts(facts, unit, control, now)
+        if control is not None:
+            facts = self._add_pair_facts(facts, unit, control, now)
+
+        is_unreadable = facts.erase_problem or (facts.read_failure is not None and facts.read_failure.is_whole_disk)
+        if facts.service is not Service.READ_WRITE or is_unreadable:
+            self._failures.forget(unit.lun)
+        return facts
 
     def _add_pair_facts(self, facts: VolumeFacts, unit: LogicalUnit, control: PairControl, now: float) -> VolumeFacts:
         """Return ``facts`` with the fields that only a running pair has."""

@@ -27,9 +27,10 @@ _HARMLESS_CODES = (
     AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_ASYMMETRIC_ACCESS_STATE_TRANSITION,
     AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_STANDBY_STATE,
     AscAscq.LOGICAL_UNIT_NOT_ACCESSIBLE_TARGET_PORT_IN_UNAVAILABLE_STATE,
+    AscAscq.LOGICAL_UNIT_NOT_READY_INITIALIZING_COMMAND_REQUIRED,
     AscAscq.MEDIUM_NOT_PRESENT,
 )
-"""The results after which a host tries another path, and that of a medium that it has ejected."""
+"""The results after which a host tries another path, and those of a unit that it has stopped or ejected."""
 
 
 def map_volume_error(error: VolumeError, task: ScsiTask, lu: LogicalUnit) -> CheckCondition:

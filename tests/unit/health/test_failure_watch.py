@@ -30,7 +30,7 @@ async def list_reports(bench, act, seconds=60):
 
 @pytest.mark.parametrize(("operation", "command"), [("read", READ), ("write", WRITE)])
 @pytest.mark.parametrize(
-    ("failing", "trying", "expected"), [(20, 60, range(10, 22)), (20, 20, range(10, 50)), (9, 60, [])]
+    ("failing", "trying", "expected"), [(20, 60, range(10, 22)), (20, 20, range(10, 49)), (9, 60, [])]
 )
 async def test_failures_are_reported_after_10_s_and_end_by_themselves(operation, command, failing, trying, expected):
     bench = make_bench()
@@ -61,6 +61,25 @@ async def test_lack_of_space_is_a_failure_although_it_is_a_write_protection():
     bench.volume.fail("write", SpaceExhausted("full"))
     (failure,) = (await list_reports(bench, lambda now: bench.refused(*WRITE), 11))[10]
     assert (failure.sense_key, failure.asc_ascq, failure.is_partial) == (7, 0x2707, False)
+
+
+async def test_two_errors_whose_retries_succeed_are_no_series():
+    bench = make_bench()
+
+    async def act(now):
+        if now in (0, 20):
+            bench.volume.fail("read", times=1)
+            await bench.refused(*READ)
+        elif now == 1:
+            await bench.good(*READ)
+
+    assert await list_reports(bench, act) == {}
+
+
+async def test_unit_that_its_host_has_stopped_is_no_failure():
+    bench = make_bench()
+    await bench.good("1b 00 00 00 00 00")
+    assert await list_reports(bench, lambda now: bench.refused(*READ)) == {}
 
 
 async def test_invalid_command_is_no_failure():
