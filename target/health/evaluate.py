@@ -13,7 +13,7 @@ from target.api.advice_binding import Binder, replace_fixes
 from target.api.health_report import QUORUM_DISK, Finding, Health, Kind, Level, SiteSummary, VolumeHealth
 from target.api.progress import format_time_left
 from target.api.site_facts import Service, SiteFacts
-from target.health.consequences import mark_consequences, name_effects
+from target.health.consequences import mark_consequences
 from target.health.findings.clusters import assess_clusters
 from target.health.findings.hosts import check_failures, check_hosts, check_logins, check_writes
 from target.health.findings.pairs import check_pair, check_protection
@@ -70,7 +70,7 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     found += (finding for site in sites for finding in (*check_site(site), *check_snapshots(site)))
 
     # The problems of volumes, hosts and clusters. One cause often affects many volumes, so equal findings are merged.
-    of_volumes = (finding for view in (*views, *_peer_only_views(peer)) for finding in _check_volume(view))
+    of_volumes = [finding for view in (*views, *_peer_only_views(peer)) for finding in _check_volume(view)]
     found += _merge(mark_consequences(of_volumes, sites))
     found += _merge(check_missing_backups(sites))
     found += check_addresses(sites)
@@ -87,7 +87,7 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     findings.sort(key=lambda finding: (-finding.level.number, _KIND_ORDER[finding.kind]))
 
     health = Health(
-        findings=tuple(name_effects(findings, sites)),
+        findings=tuple(findings),
         sites=_summarize_sites(local, peer),
         volumes=tuple(map(_summarize_volume, views)),
         schedules=tuple(summarize_schedules(sites, now)),

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from storage_model.errors import list_names
 from target.api.health_report import Finding, Health, Kind, Level
+from target.health.consequences import name_effects
 
 _VOLUME_CAUSES = (Kind.SPLIT_BRAIN, Kind.DISK_FAILED, Kind.DISK_STALLED, Kind.ROLLED_BACK)
 _SITE_CAUSES = (
@@ -19,7 +20,7 @@ _SITE_CAUSES = (
 
 
 def add_headline(health: Health) -> Health:
-    """Return ``health`` with the level, title and summary that follow from its findings.
+    """Return ``health`` with the level, title, summary and effects that follow from its findings.
 
     The summary names the cause of the worst finding first, although the cause alone may have a lower level.
     """
@@ -30,7 +31,7 @@ def add_headline(health: Health) -> Health:
     first = health.findings[0]
     worst = [finding for finding in health.findings if finding.level is first.level]
     title = first.level.label
-    summary = f"{first.subject}: {first.text}"
+    summary = first.summarize()
     since = first.since
 
     if first.level is Level.NO_SERVICE:
@@ -39,18 +40,12 @@ def add_headline(health: Health) -> Health:
         summary = f"not served: {names}"
         since = find_start(worst)
 
-    if (root := _find_root(health, first)) is not None:
-        effect = f"; {summary}" if first.level is Level.NO_SERVICE else ""
-        summary = f"{root.subject}: {root.text}{effect}"
+    if first.cause:
+        summary = f"{first.cause}; {summary}" if first.level is Level.NO_SERVICE else first.cause
     elif cause := _describe_cause(health, first):
         summary = f"{cause}; {summary}"
-    return replace(health, level=first.level, title=title, summary=summary, since=since)
-
-
-def _find_root(health: Health, effect: Finding) -> Finding | None:
-    """Return the finding from which ``effect`` follows, preferably one of its own site."""
-    causes = (each for each in health.findings if each.kind is effect.cause)
-    return min(causes, key=lambda each: each.site != effect.site, default=None)
+    findings = tuple(name_effects(health.findings))
+    return replace(health, level=first.level, title=title, summary=summary, since=since, findings=findings)
 
 
 def _describe_cause(health: Health, effect: Finding) -> str:

@@ -66,11 +66,7 @@ def check_site(site: SiteFacts) -> Iterator[Finding]:
     for message in site.orphans:
         yield Finding(Kind.OFFLINE, name, message, site=name)
 
-    for each in site.file_systems:
-        if risk := describe_space_risk(site, each):
-            text = f"{each.path} has only {format_bytes(each.free_bytes)} free, of {format_bytes(each.total_bytes)}"
-            fixes = suggest_freeing_space(site, each)
-            yield Finding(Kind.LOW_SPACE, name, text, risk, site=name, fixes=fixes)
+    yield from filter(None, (check_space(site, each) for each in site.file_systems))
 
     if site.link is not None and site.link.settings_problem:
         yield Finding(Kind.LINK_SETTINGS, name, site.link.settings_problem, site=name)
@@ -191,7 +187,17 @@ def check_rekey(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
         yield Finding(Kind.NOT_APPLIED, "link", "pairvol site rekey link has not finished", detail, fixes=(fix,))
 
 
-def describe_space_risk(site: SiteFacts, file_system: FileSystemFacts) -> str:
+def check_space(site: SiteFacts, file_system: FileSystemFacts) -> Finding | None:
+    """Return the finding of a file system that is low on space."""
+    if not (risk := _describe_space_risk(site, file_system)):
+        return None
+    free, total = map(format_bytes, (file_system.free_bytes, file_system.total_bytes))
+    text = f"{file_system.path} has only {free} free, of {total}"
+    fixes = suggest_freeing_space(site, file_system)
+    return Finding(Kind.LOW_SPACE, site.name, text, risk, site=site.name, fixes=fixes)
+
+
+def _describe_space_risk(site: SiteFacts, file_system: FileSystemFacts) -> str:
     """Return the advice and the consequences for a file system that is low on space, or "" if it is not low."""
     reserve_bytes = compute_reserve_bytes(file_system.total_bytes)
     is_reached = file_system.free_bytes < reserve_bytes

@@ -281,7 +281,9 @@ async def test_restarted_primary_sends_no_stale_point_before_its_tiebreak(instal
         await sites.berlin.manage("backup run", name="shop")
 
 
-async def test_one_command_replaces_a_rotated_token_but_moves_no_backup_to_another_source(installation: SitesWithVault) -> None:
+async def test_one_command_replaces_a_rotated_token_but_moves_no_backup_to_another_source(
+    installation: SitesWithVault,
+) -> None:
     berlin = installation.sites.berlin
     for name in ("db", "log"):
         await installation.add_backup(name)

@@ -7,6 +7,7 @@ from target.api.health_report import Kind, Level
 from target.api.site_facts import FileSystemFacts, HostFailure, SiteFacts, VolumeFacts
 from target.health.evaluate import evaluate_health
 from target.health.failure_watch import FailureWatch
+from target.health.selection import select_volumes
 from target.iscsi.login_refusals import LoginRefusals
 from tests.conformance.scsi.bench import BLOCK, NEXUS_A, NEXUS_B, make_bench
 from tests.support.cdbs import RESERVE_6, read_cdb, write_cdb
@@ -112,8 +113,8 @@ def evaluate(sense_key, asc_ascq, free_bytes, *, is_partial=False):
 def test_full_disk_is_one_line_and_its_consequence_sets_the_level():
     health = evaluate(7, 0x2707, 0)
     assert [(each.kind, each.cause) for each in health.findings] == [
-        (Kind.HOST_CANNOT_WRITE, Kind.LOW_SPACE),
-        (Kind.LOW_SPACE, None),
+        (Kind.HOST_CANNOT_WRITE, "berlin: /srv has only 0 B free, of 1.0 GiB"),
+        (Kind.LOW_SPACE, ""),
     ]
     assert health.level is Level.NO_SERVICE and health.summary.startswith("berlin: /srv has only 0 B free")
     _, line = format_health(health)
@@ -125,6 +126,17 @@ def test_failure_that_no_full_disk_explains_has_its_own_line(sense_key, asc_ascq
     health = evaluate(sense_key, asc_ascq, free_bytes)
     assert health.summary.startswith(f"the writes of {HOST} fail at berlin: ")
     assert [each.cause for each in health.findings if each.cause] == []
+
+
+def test_each_full_disk_names_only_its_own_effects_on_the_selected_volumes():
+    failure = HostFailure(HOST, True, 7, 0x2707, False, 1.0)
+    volumes = tuple(VolumeFacts(name, lun, 1 << 30, host_failures=(failure,)) for lun, name in enumerate(("db", "log")))
+    low = FileSystemFacts("/low", 1 << 30, 1 << 25, unallocated_bytes=1 << 30)
+    full = FileSystemFacts("/full", 1 << 30, 0, unallocated_bytes=1 << 30, volumes=("db", "log"))
+    health = evaluate_health(SiteFacts("berlin", "1", volumes, file_systems=(low, full)), None, {}, 20.0)
+
+    headline, of_low, of_full = format_health(select_volumes(health, ["log"]))
+    assert "berlin: /full has only" in headline and "affects" not in of_low and "this affects log (" in of_full
 
 
 def test_partial_failure_is_only_a_risk():
