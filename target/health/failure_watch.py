@@ -11,7 +11,7 @@ from math import inf
 from storage_model.standards.scsi_sense import SenseData
 from target.api.site_facts import HostFailure
 from target.scsi.unit.host_results import HostIo
-from target.scsi.unit.io_statistics import OTHER_HOSTS
+from target.scsi.unit.io_statistics import MAX_COUNTED_HOSTS, OTHER_HOSTS
 from target.scsi.unit.logical_unit import LogicalUnit
 
 GRACE_SECONDS = 10.0
@@ -20,8 +20,6 @@ RECOVERY_SECONDS = 3.0
 """The time without a failure that ends the series of a host that has had a success since."""
 EXPIRY_SECONDS = 30.0
 """The time without a failure that ends the series of a host that has stopped trying."""
-_MAX_SERIES = 128
-"""The limit for one unit, because a wildcard rule admits any number of names."""
 
 
 @dataclass(slots=True)
@@ -78,7 +76,7 @@ class FailureWatch:
             each.command_count = count
 
         for io, sense in results.outages.items():
-            if io in series or len(series) < _MAX_SERIES:
+            if io in series or len(series) < MAX_COUNTED_HOSTS:  # a wildcard rule admits any number of names
                 each = series.setdefault(io, _Series(sense, now, now, _count_commands(unit, io), unix_time))
                 each.sense, each.failed_at = sense, now
 

@@ -83,6 +83,20 @@ async def test_unit_that_its_host_has_stopped_is_no_failure():
     assert await list_reports(bench, lambda now: bench.refused(*READ)) == {}
 
 
+async def test_forgotten_failures_are_not_reported_once_their_cause_has_ended():
+    bench = make_bench()
+    bench.volume.fail("write")
+    watch = FailureWatch()
+    for now in range(12):
+        await bench.refused(*WRITE)
+        watch.sample([bench.lu], now, 0.0)
+    assert watch.failures
+
+    watch.forget(0)
+    watch.sample([bench.lu], 12, 0.0)
+    assert not watch.failures
+
+
 async def test_invalid_command_is_no_failure():
     bench = make_bench()
     assert await list_reports(bench, lambda now: bench.refused(read_cdb(bench.blocks, 1))) == {}
