@@ -291,7 +291,8 @@ def _check_schedules(catalog: Catalog, site: SiteInventory, groups: Groups, kind
         may_exist_at_peer = name in replicated_names or kind.schedules[name].site == site.peer_serial
         if not members and not may_exist_at_peer:
             text = f"{name} has a {kind.name}, but {site.name} has no such volume or group"
-            restore = f"If {name} is lost, to bring it back", format_command("pairvol backup restore {} latest", name)
+            condition = f"If {name} is lost, to bring it back, run at {site.name}"
+            restore = condition, format_command("pairvol backup restore {} latest", name)
             choices = (restore, kind.suggest_end(name)) if kind.name == BACKUP else (kind.suggest_end(name),)
             yield Conflict(InstallationRule.SCHEDULE_SUBJECT, name, text, "", choices)
         elif members and (group := members[0].group) != name and members[0] in selected.get(group, ()):

@@ -34,9 +34,9 @@ async def installation(tmp_path: Path) -> AsyncIterator[SitesWithVault]:
         yield started
 
 
-async def follow_advice(health: Health, site: ManagedSite) -> None:
+async def follow_advice(health: Health, site: ManagedSite, choice: int = 0) -> None:
     for finding in health.findings:
-        done = await site.cli(*finding.fixes[0].command.split()[1:])
+        done = await site.cli(*finding.fixes[choice].command.split()[1:])
         assert done.status == 0, done.error
     await wait_for_health(site, has_no_findings)
 
@@ -73,7 +73,9 @@ async def test_all_sites_show_progress_and_age_and_failures_clear(installation: 
     for name in ("db", "log"):
         await berlin.manage("volume set", name=name, mode="local", force=True)
     await berlin.manage("volume set", name="log", group="log", force=True)  # as the last member, it kept the group
-    await follow_advice(await wait_for_health(paris, has_exactly(Kind.CONFLICT, Kind.CONFLICT)), paris)
+    health = await wait_for_health(paris, has_exactly(Kind.CONFLICT, Kind.CONFLICT))
+    assert "pairvol backup restore shop latest" in [each.fixes[0].command for each in health.findings]
+    await follow_advice(health, paris, -1)  # nothing is lost, so end both schedules
     async with asyncio.timeout(FIRST_CONNECTION_SECONDS):  # a vault must not wait for a second site
         await oslo.manage("backup remove", name="shop")
     assert not (await wait_for_health(oslo, has_no_findings)).schedules
