@@ -21,6 +21,7 @@ OTHER_COMMANDS = {
     "shim": "its token or --array has the portal",
     "capture": "its argument is a disk of any target",
     **dict.fromkeys(("config example", "guest fetch"), "it needs no array"),
+    "crash": "it starts an array of its own",
 }
 """The commands that ignore the variable, and the reason."""
 

@@ -299,9 +299,10 @@ def test_failed_setup_is_shown(failures: dict[str, str]) -> None:
 
 
 def test_commands_of_own_fixtures_are_shown_but_not_those_of_earlier_tests(failures: dict[str, str]) -> None:
-    registration, reservation, kernel, versions = list_lines(failures["test_own_fixtures"])
+    registration, reservation, event, kernel, versions = list_lines(failures["test_own_fixtures"])
     assert "shared LUN 0 PERSISTENT RESERVE OUT/REGISTER" in registration
     assert "prepared LUN 0 RESERVE(6): GOOD" in reservation
+    assert event.endswith("prepared reserved it (RESERVE)")
     assert (kernel, versions) == ("[node1] kernel: I/O error", "Linux hosts: Debian 13")
 
 
